@@ -88,10 +88,10 @@ EMULATED = PYTHONPATH="$(CURDIR)/tests/emulator" $(BIN)/python $(PARALLEL) $(cal
 
 # `make test` runs these paths, and should take at most four minutes on two cores. `make test-short` adds all others.
 CORE := tests/test_architecture.py tests/test_layout.py tests/released \
-	tests/collectives/allreduce tests/collectives/sharded tests/reference/test_quantized_allreduce.py \
+	tests/allreduce tests/exchange tests/collectives/test_memory.py tests/reference/test_quantized_allreduce.py \
 	tests/communication tests/compression tests/config tests/monitoring \
-	$(addprefix tests/integrations/,test_engine_contract.py test_default_method.py test_dispatch.py \
-		ddp/test_quantized.py launcher/test_commands.py launcher/test_run.py launcher/test_sharded_scripts.py)
+	$(addprefix tests/integrations/,test_engine_contract.py test_default_method.py test_dispatch.py ddp/test_quantized.py) \
+	$(addprefix tests/launcher/,test_commands.py test_run.py test_sharded_scripts.py)
 
 # Otherwise every rank of the first tests would compile them at once.
 kernels: $(STAMP)
@@ -134,8 +134,8 @@ test-long-horovod: $(HOROVOD)  ## run Horovod's long tests
 test-all: test-short test-horovod test-long  ## run all tests, including the long ones and the Horovod tests, except test-programs, test-quantized and test-installs
 
 # The tests that depend on other packages.
-OLDEST := tests/integrations tests/differential tests/optim/test_contract.py tests/cli tests/config tests/monitoring \
-	tests/test_private_api.py tests/native/test_triton_compilation.py
+OLDEST := tests/integrations tests/launcher tests/sparse tests/differential tests/optim/test_contract.py tests/cli \
+	tests/config tests/monitoring tests/test_private_api.py tests/native/test_triton_compilation.py
 
 test-oldest: venv-oldest  ## run the integration tests with the oldest versions that pyproject.toml allows, in .venv-oldest
 	.venv-oldest/bin/python $(PYTEST) --all-cases $(call shard,$(call test_files,$(OLDEST)))

@@ -23,13 +23,13 @@ from rich.console import Console
 from rich.table import Table
 from torch import Tensor
 
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.communication import LoopbackTransport, Traffic
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import hadamard, make_compressor
 from decent_opt.compression.tiles import Matrix, tiles_of
+from decent_opt.local_steps.cpd.bucket import Mixable, cut
+from decent_opt.local_steps.cpd.gossip import CompressedGossip
+from decent_opt.local_steps.pd.gossip import PeriodicGossip
 from decent_opt.native.build import SWITCH, library
 from decent_opt.topology import make_topology
 

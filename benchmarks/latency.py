@@ -34,11 +34,11 @@ from torch.distributed.device_mesh import init_device_mesh
 
 from benchmarks import jsonl
 from benchmarks.cluster import Cluster, wait_for, why_not
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.plan import row_of
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.planner.hardware import CPU_COPIES, Link, Processor
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Layout, Method
+from decent_opt.planner.plan import row_of
 
 RESULTS = jsonl.RESULTS / "latency.jsonl"
 PLANNED_ENGINES = ("ddp", "megatron", "zero2", "zero3", "fsdp2")

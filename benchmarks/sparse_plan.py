@@ -29,10 +29,10 @@ from benchmarks.cluster import Cluster, raise_on_termination, sent_by_this_host
 from benchmarks.machine import other_cpu_seconds, provenance
 from benchmarks.markdown import markdown
 from benchmarks.step_time import Pause
-from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
-from decent_opt.theory.job import FORWARD, Job
-from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.step_time import Step, step
+from decent_opt.planner.hardware import CPU_COPIES, Link, Processor
+from decent_opt.planner.job import FORWARD, Job
+from decent_opt.planner.methods import Layout, Method
+from decent_opt.planner.step_time import Step, step
 
 RESULTS = jsonl.RESULTS / "sparse_plan.jsonl"
 WIDTH = 576

@@ -87,7 +87,7 @@ def main() -> None:
     output = parser.parse_args().output
     torch.set_num_threads(1)
     measure_missing((each for ours in RUNS for each in (baseline_of(ours), ours)), output)
-    with mock.patch("decent_opt.collectives.sparse.method.MAX_RANK", 1):
+    with mock.patch("decent_opt.sparse.method.MAX_RANK", 1):
         measure_missing(RANK_ONE, rank_one_file(output))
     print(table(jsonl.read(output)), rank_one_table(output), sep="\n\n")
 

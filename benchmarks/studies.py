@@ -1,6 +1,6 @@
 """Derive the planner's extra steps from the stored losses.
 
-    python -m benchmarks.studies          prints the tables of decent_opt/theory/extra_steps.py
+    python -m benchmarks.studies          prints the tables of decent_opt/planner/extra_steps.py
 
 A method whose loss is higher than DDP's after equal steps needs more steps. `second_host` measures how many, for `cpd`
 on two and four hosts. For the other figures, the loss is assumed to fall linearly in the logarithm of the steps, with
@@ -19,7 +19,7 @@ from benchmarks.second_host.protocol import HOSTS, TUNED_LR, USUAL_LR, WEIGHT_RM
 from benchmarks.second_host.protocol import RESULTS as TIMED_RUNS
 from benchmarks.sparse_shares import Case, loss_of, steps_to_equal_loss
 from benchmarks.time_to_quality import protocol
-from decent_opt.theory.message_sizes import interpolated
+from decent_opt.planner.message_sizes import interpolated
 
 USUAL_RATE_RUNS = jsonl.RESULTS / "usual_rate.jsonl"
 WORKERS = (2, 4, 8, 16)

@@ -35,8 +35,8 @@ from benchmarks import jsonl
 from benchmarks.schedule import rate
 from benchmarks.tiny_gpt import TinyTask
 from decent_opt import Decentralized
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.monitoring import Monitor
 from decent_opt.recipes.support.text import batch, load_corpus
 from decent_opt.testing import run_ranks, seeded

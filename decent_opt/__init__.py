@@ -13,10 +13,10 @@ from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unre
 
 if TYPE_CHECKING:
     from decent_opt.config import DecentConfig
-    from decent_opt.integrations._internal.launcher.enable import enable
     from decent_opt.integrations.ddp import GossipState, gossip_hook
     from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
     from decent_opt.integrations.dispatch import decentralize
+    from decent_opt.launcher.enable import enable
     from decent_opt.monitoring import JsonLines, Monitor, RoundRecord
     from decent_opt.optim import CPDSGDM, IASGD, ISAGA, PDSGDM, AsynchronousISGD, Decentralized, LocalAdamW
 
@@ -49,7 +49,7 @@ __all__ = [
 # These are imported on first use, so that a process loads only the methods that it runs.
 _LAZY_NAMES = {
     "config": ["DecentConfig"],
-    "integrations._internal.launcher.enable": ["enable"],
+    "launcher.enable": ["enable"],
     "integrations.ddp": ["GossipState", "gossip_hook"],
     "integrations.ddp_quantized": ["QuantizedState", "quantized_hook"],
     "integrations.dispatch": ["decentralize"],

@@ -24,9 +24,9 @@ from decent_opt.cli.quantities import PARAMETERS, STEP, STEPS
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.communication import connect
 from decent_opt.errors import ConfigError
-from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
-from decent_opt.theory.job import Job
-from decent_opt.theory.plan import plan
+from decent_opt.planner.hardware import CPU_COPIES, Link, Processor
+from decent_opt.planner.job import Job
+from decent_opt.planner.plan import plan
 
 ALL_IN_ALL = 60.0  # seconds until the process exits, even if it is blocked
 ONE_WAIT = 20.0  # seconds that a rank waits for another

@@ -4,7 +4,7 @@
     torchrun --nproc-per-node 8 -m decent_opt.run [--config run.yaml] train.py --its-own-flags
 
 The first form is the same as `decent-opt run`. The second runs the script in this process. The launcher is in
-integrations/_internal/launcher/.
+`launcher/`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.environment import Flags
-from decent_opt.integrations._internal.launcher.start import is_assignment, is_python_file, run_command, run_script
+from decent_opt.launcher.environment import Flags
+from decent_opt.launcher.start import is_assignment, is_python_file, run_command, run_script
 
 
 def read_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:

@@ -28,7 +28,6 @@ from decent_opt import islands
 from decent_opt._patching import replaced
 from decent_opt._private_api import GOSSIP_HOOK
 from decent_opt._warnings import warn_for_job
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, Source, resolve
@@ -36,15 +35,16 @@ from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.integration import DDPIntegration
 from decent_opt.integrations._internal.ddp.pipeline_stages import reject_pipeline_stages
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
+from decent_opt.local_steps.local_step import Scaling, called, closure_in, is_state_probe, with_closure
+from decent_opt.local_steps.state.optimizer_state import for_base, restore_own_entries
+from decent_opt.local_steps.state.param_groups import STEP
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
-from decent_opt.state.initial_sync import parameters_of
-from decent_opt.state.optimizer_state import for_base, restore_own_entries
-from decent_opt.state.param_groups import STEP
-from decent_opt.worker.base import wait_as_long_as
-from decent_opt.worker.local_step import Scaling, called, closure_in, is_state_probe, with_closure
-from decent_opt.worker.worker import Worker
+from decent_opt.optim.worker import wait_as_long_as
+from decent_opt.replica.initial_sync import parameters_of
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups"]
 

@@ -2,7 +2,7 @@
 
     ddp_model.register_comm_hook(BlockSparseState(), block_sparse_hook)
 
-This is `algorithm="blocks"` (`collectives/allreduce/blocks.py`), in which every rank is a worker, and blocks are
+This is `algorithm="blocks"` (`sparsification/allreduce.py`), in which every rank is a worker, and blocks are
 sampled per bucket. With the default estimator, it is ISGD from "99% of Distributed Optimization is a Waste of Time"
 (arXiv 1901.09437), applied to any optimizer.
 """
@@ -18,20 +18,20 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt._upgrades import with_block_length
-from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks, blocks_config
-from decent_opt.collectives.allreduce.flatten import in_memory_order
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.allreduce.saved_state import check_saved
+from decent_opt.allreduce.saved_state import check_saved
+from decent_opt.collectives.flatten import in_memory_order
 from decent_opt.communication import DistributedTransport, agreement
 from decent_opt.compression.base import wide
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations._internal.ddp.bucket_layout import BucketLayout
 from decent_opt.integrations._internal.ddp.hook_state import GradientHookState
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.local_steps.state.replica import describe
 from decent_opt.monitoring import RoundRecord
+from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks, blocks_config
 from decent_opt.sparsification.estimators import EstimatorName, Memory
 from decent_opt.sparsification.exchange import Aggregation
 from decent_opt.sparsification.sampler import Masks
-from decent_opt.state.replica import describe
 
 __all__ = ["BlockSparseState", "block_sparse_hook"]
 

@@ -3,7 +3,7 @@
     state = CompressedState("sign", model=ddp_model)
     ddp_model.register_comm_hook(state, compressed_hook)
 
-The algorithm is in `collectives/allreduce/compressed.py`. Messages are exchanged by all-gather, so each worker sends
+The algorithm is in `allreduce/compressed.py`. Messages are exchanged by all-gather, so each worker sends
 n - 1 of them. To reduce traffic at any n, use the quantized all-reduce (`quantized_hook`).
 """
 
@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from decent_opt.collectives.allreduce.compressed import CompressedGradients
+from decent_opt.allreduce.compressed import CompressedGradients
 from decent_opt.communication import DistributedTransport, ring_all_reduce_bytes
 from decent_opt.compression import PHILOX, CompressorSpec
 from decent_opt.compression.base import wide

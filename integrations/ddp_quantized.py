@@ -4,7 +4,7 @@
     model.register_comm_hook(QuantizedState(algorithm="sparse"), quantized_hook)
 
 Replicas stay bit-identical. By default the optimizer is untouched, and there is no state to save. The algorithm is in
-`collectives/allreduce/quantized.py`.
+`exchange/allreduce.py`.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
@@ -17,7 +17,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import agreement, connect
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig, drop_none
@@ -25,6 +24,7 @@ from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 from decent_opt.config.method_rules import is_active
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.usage import Usage

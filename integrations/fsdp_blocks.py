@@ -5,7 +5,7 @@
     blocks = ShardedBlocks(model, mesh, tau=0.25)
 
 FSDP2 reduces gradients within a replica as usual. In FSDP2's all-reduce hook, this rank's gradient shard is then
-replaced by an estimate of its mean over the replicas (`collectives/allreduce/blocks.py`), layer by layer during the
+replaced by an estimate of its mean over the replicas (`sparsification/allreduce.py`), layer by layer during the
 backward pass. All replicas get the same estimate, so they stay identical with any optimizer. With tau = 1, this is
 HSDP.
 """
@@ -20,9 +20,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 
-from decent_opt.buckets.collectives import broadcast_
-from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks, blocks_config
-from decent_opt.collectives.allreduce.saved_state import check_saved
+from decent_opt.allreduce.saved_state import check_saved
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.communication import agreement, connect, control, ring_all_reduce_bytes
 from decent_opt.config import short_repr
@@ -31,10 +29,12 @@ from decent_opt.integrations._internal.ddp.hook_state import use_stream
 from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.integrations.fsdp import ShardedModel, free_gathered, shard_groups
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.replica.collectives import broadcast_
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks, blocks_config
 from decent_opt.sparsification.estimators import EstimatorName
 from decent_opt.sparsification.exchange import Aggregation
 from decent_opt.sparsification.sampler import Masks
-from decent_opt.state.ddp_ignored import is_ddp_ignored
 
 __all__ = ["ShardedBlocks"]
 

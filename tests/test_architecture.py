@@ -11,7 +11,7 @@ from pathlib import Path
 import networkx as nx
 import pytest
 
-from decent_opt.algorithms.base import Algorithm
+from decent_opt.local_steps.algorithm import Algorithm
 from tests.helpers.sources import sources
 
 ROOT = "the package itself"  # `import decent_opt`: its public names, for those who use it as a stranger would
@@ -178,7 +178,7 @@ def test_the_default_path_does_not_depend_on_local_steps() -> None:
 
 
 def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:
-    import_module("decent_opt.algorithms.setup")  # imports every algorithm
+    import_module("decent_opt.local_steps.setup")  # imports every algorithm
     classes = Algorithm.__subclasses__()
     assert len(classes) == 2
     assert all(cls.__bases__ == (Algorithm,) and not cls.__subclasses__() for cls in classes)
@@ -202,7 +202,7 @@ def test_every_folder_with_modules_is_a_package() -> None:
         ("topology.graphs", "from ..optim import PDSGDM", "topology imports optim"),
         ("topology.graphs", "from .. import optim", "topology imports optim"),
         ("topology.graphs", "from decent_opt import compression", "topology imports compression"),
-        ("sparsification.mean", "import decent_opt.algorithms.base", "sparsification imports algorithms"),
+        ("sparsification.mean", "import decent_opt.local_steps.algorithm", "sparsification imports algorithms"),
         ("optim.pdsgdm", "from decent_opt import PDSGDM", f"optim imports {ROOT}"),
         ("integrations.ddp", "from decent_opt.recipes import demo", "integrations imports recipes"),
         ("errors", "from decent_opt.config import DecentConfig", "errors imports config"),

@@ -141,12 +141,12 @@ def apply_all() -> None:
     from decent_opt.integrations._internal.fsdp.muon import patch_muon
     from decent_opt.integrations._internal.fsdp1.adapter import _patch_collectives as patch_fsdp1
     from decent_opt.integrations._internal.hugging_face.zero_loading import load_on_every_host
-    from decent_opt.integrations._internal.launcher.install import apply_patches
+    from decent_opt.launcher.install import apply_patches
 
     if HAS_HOROVOD:
         importlib.import_module("decent_opt.integrations._internal.horovod.unnamed").patch_operations()
         importlib.import_module("decent_opt.integrations._internal.horovod.in_flight").patch_interruptions()
-    from decent_opt.collectives.sparse.method import _follow_optimizers
+    from decent_opt.sparse.method import _follow_optimizers
 
     apply_patches()
     load_on_every_host()
@@ -232,7 +232,7 @@ def apply_and_revert() -> None:
 
 def revert_before_import() -> None:
     from decent_opt._patching import after_import, revert_patches
-    from decent_opt.integrations._internal.launcher.install import apply_patches
+    from decent_opt.launcher.install import apply_patches
 
     apply_patches()
     assert sum(type(finder).__module__.startswith("decent_opt") for finder in sys.meta_path) == 2

@@ -265,7 +265,7 @@ tree_map_only, profiler_enabled = torch.utils._pytree.tree_map_only, torch.autog
 del torch.utils._pytree.tree_map_only, torch.autograd._profiler_enabled
 
 import decent_opt
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.launcher.install import apply_patches
 
 apply_patches()
 # torch's own optimizers need these two.
@@ -287,7 +287,7 @@ def test_the_trainer_under_the_launcher_loads_without_the_private_apis_of_shardi
         "import accelerate, deepspeed\n"
         "del accelerate.Accelerator._prepare_fsdp2, deepspeed.DeepSpeedEngine._take_model_step\n"
         "del deepspeed.zero.Init._post_init_method\n"
-        "from decent_opt.integrations._internal.launcher.install import apply_patches; apply_patches()\n"
+        "from decent_opt.launcher.install import apply_patches; apply_patches()\n"
         "import decent_opt.integrations.accelerate, decent_opt.integrations.transformers, sys\n"
         "assert 'decent_opt.integrations._internal.fsdp.private_api' not in sys.modules"
     )

@@ -10,7 +10,7 @@ PROGRAM = """
 import logging, decent_opt
 from decent_opt._warnings import warn_for_job
 
-logger = logging.getLogger("decent_opt.worker")
+logger = logging.getLogger("decent_opt.local_steps")
 logger.warning("%d%% of this rank", 5)
 logger.warning("decent-opt does not compress it")
 warn_for_job(logger, "of the %s", "job")
@@ -27,5 +27,5 @@ def test_warnings_name_the_package_once(rank: int) -> None:
         "decent-opt: 5% of this rank",
         "decent-opt does not compress it",
         *["decent-opt: of the job"] * (rank == 0),
-        "decent_opt.worker | configured",
+        "decent_opt.local_steps | configured",
     ]

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from benchmarks.gpu.timing import DEVICE
-from decent_opt.buckets import message
 from decent_opt.communication import DistributedTransport, Traffic
 from decent_opt.communication.message_thread import MessageThread
+from decent_opt.local_steps.messages import message
 
 
 @contextmanager

@@ -16,8 +16,8 @@ import torch
 from benchmarks import torchrun
 from benchmarks.cluster import Cluster
 from benchmarks.jsonl import Row
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
 from decent_opt.cli.doctor.gpu_ranks import shared_gpu_variables
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
 
 HOSTS = 2
 LIMIT = 150  # seconds per job

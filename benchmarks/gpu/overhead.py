@@ -17,8 +17,8 @@ from benchmarks.gpu.replicated import PERIOD, ReplicatedRank
 from benchmarks.gpu.sharded import ShardedRank
 from benchmarks.gpu.timing import DEVICE, device_work, host_and_total_ms
 from benchmarks.jsonl import Row
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
-from decent_opt.collectives.sharded.memory import pools
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
+from decent_opt.collectives.memory import pools
 from decent_opt.communication import DistributedTransport
 
 

@@ -13,9 +13,9 @@ from benchmarks.gpu.kernels import gradient
 from benchmarks.gpu.models import Shapes
 from benchmarks.gpu.timing import DEVICE
 from decent_opt import DecentConfig, Decentralized
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import DistributedTransport
 from decent_opt.compression.tiles import matrix_of
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 
 PERIOD = 8  # of `sparse` and `cpd`
 _DDP_BUCKET_BYTES = 25 * 2**20

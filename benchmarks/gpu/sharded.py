@@ -14,13 +14,13 @@ from benchmarks.gpu.echo import EchoTransport
 from benchmarks.gpu.kernels import gradient
 from benchmarks.gpu.models import Shapes
 from benchmarks.gpu.timing import DEVICE
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
 
 MICRO_BATCHES = 2  # so that one holds its gradients and one sends them
 _UPDATE = 5e-6  # the root mean square of a step of AdamW at a rate of 2e-5

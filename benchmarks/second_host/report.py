@@ -16,7 +16,7 @@ from benchmarks.jsonl import Row, select
 from benchmarks.markdown import markdown
 from benchmarks.second_host import plan
 from benchmarks.second_host.protocol import ALONE, COMPARISONS, JOB, METHODS, TUNED_LR, USUAL_LR, Comparison, method_of
-from decent_opt.theory.workload import GPU_MODELS, UTILIZATION, ModelShape
+from decent_opt.planner.workload import GPU_MODELS, UTILIZATION, ModelShape
 
 OURS = "#1f6feb"
 OTHERS = "#8c959f"

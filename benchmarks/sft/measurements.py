@@ -17,10 +17,10 @@ from transformers import TrainerCallback, TrainerState, TrainingArguments
 
 from benchmarks.cluster import Cluster, sent_by_this_host
 from benchmarks.sft.ring import RingTraffic
-from decent_opt.collectives.sharded.all_gather import CachedAllGather
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
-from decent_opt.collectives.sharded.memory import pools
-from decent_opt.collectives.sparse.method import Sparse
+from decent_opt.allreduce.sharded.all_gather import CachedAllGather
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
+from decent_opt.collectives.memory import pools
+from decent_opt.sparse.method import Sparse
 
 MEMORY_STEP = 2  # The cache and the optimizer's state exist by then, and no job times this step.
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from benchmarks import jsonl
 from benchmarks.sft.job import DEFAULT, HALF, PLAIN, SPARSE, Job
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
 
 RESULTS = jsonl.RESULTS / "sft.jsonl"
 

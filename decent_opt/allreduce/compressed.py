@@ -35,13 +35,13 @@ import torch
 from torch import Tensor
 
 from decent_opt._private_api import COMPRESSED_GRADIENTS
-from decent_opt.collectives.allreduce.flatten import in_memory_order
-from decent_opt.collectives.allreduce.saved_state import check_saved
+from decent_opt.allreduce.saved_state import check_saved
+from decent_opt.collectives.flatten import in_memory_order
 from decent_opt.communication import Transport, agreement
 from decent_opt.compression import MT19937, CompressorSpec, Key, Layout, make_compressor
 from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.errors import Disagreement
-from decent_opt.state.replica import describe
+from decent_opt.local_steps.state.replica import describe
 
 logger = logging.getLogger(__name__)
 

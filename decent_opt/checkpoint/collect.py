@@ -19,7 +19,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt._patching import replaced
-from decent_opt.buckets.bucket import MIXABLE
 from decent_opt.checkpoint.files import as_bytes, check_extra, emptied, filled, is_complete, part_of
 from decent_opt.checkpoint.layout import PartMetadata, RankLayout, bare
 from decent_opt.checkpoint.origin import run_ids
@@ -28,10 +27,11 @@ from decent_opt.checkpoint.sharing import Held, Kind, averages, deal_out, kinds,
 from decent_opt.communication import Transport, agreement, connect, control, place, time_limit
 from decent_opt.communication.groups import patience
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.peer_loss import PeerLossRecovery
+from decent_opt.local_steps.state.optimizer_state import HasState
 from decent_opt.optim import Decentralized
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.optimizer_state import HasState
-from decent_opt.worker.peer_loss import PeerLossRecovery
+from decent_opt.replica.bucket import MIXABLE
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 
 class SaveRequest(NamedTuple):

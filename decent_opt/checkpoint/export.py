@@ -11,12 +11,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import bytes_of
 from decent_opt.checkpoint.files import Part, check_complete, saved_ranks
 from decent_opt.checkpoint.layout import RankLayout
 from decent_opt.checkpoint.replica import Replica
 from decent_opt.checkpoint.summary import parts_of
 from decent_opt.errors import ConfigError
+from decent_opt.replica.bucket import bytes_of
 
 # Files that a framework needs to resume training, but not to use the model.
 _OF_TRAINING = (

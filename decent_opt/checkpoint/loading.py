@@ -24,7 +24,6 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt._upgrades import add_missing_options, stored_names
-from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.checkpoint.collect import base_of, check_optimizer, to_all
 from decent_opt.checkpoint.files import Part, part_of, parts_in
 from decent_opt.checkpoint.layout import RankLayout, bare
@@ -36,16 +35,17 @@ from decent_opt.checkpoint.staging import Staging
 from decent_opt.checkpoint.transfer import Found, find, lend
 from decent_opt.communication import LoopbackTransport, Transport, agreement
 from decent_opt.communication.connect import disconnecting_on_error
+from decent_opt.communication.host_copy import return_freed_memory
 from decent_opt.config.merge import merge
 from decent_opt.config.method import SavedMethod, resumes_from_average, warn_of_average
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.state.optimizer_state import HasState, without_own_entries
+from decent_opt.local_steps.state.param_groups import SHARD, STEP
+from decent_opt.local_steps.state.saved_method import saved_method
+from decent_opt.local_steps.worker import Worker
 from decent_opt.optim import Decentralized
-from decent_opt.state.ddp_ignored import ddp_ignored_tensors
-from decent_opt.state.optimizer_state import HasState, without_own_entries
-from decent_opt.state.param_groups import SHARD, STEP
-from decent_opt.state.saved_method import saved_method
-from decent_opt.worker.worker import Worker
+from decent_opt.replica.ddp_ignored import ddp_ignored_tensors
 
 logger = logging.getLogger(__name__)
 

@@ -15,9 +15,9 @@ from typing import Any, Protocol
 
 from torch import nn
 
+from decent_opt.local_steps.state.param_groups import STEP, WARMUP
+from decent_opt.local_steps.worker import Worker
 from decent_opt.optim.integration import Integration
-from decent_opt.state.param_groups import STEP, WARMUP
-from decent_opt.worker.worker import Worker
 
 logger = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ import torch
 
 from decent_opt.communication import DistributedTransport, LoopbackTransport
 from decent_opt.errors import Disagreement
+from decent_opt.local_steps.state.param_groups import STEP
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import STEP
 
 
 class Origin(NamedTuple):

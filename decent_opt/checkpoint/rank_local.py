@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import Any
 
 from decent_opt._upgrades import RETIRED_KEYS
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, CORRECTION, REMAINDER
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, CORRECTION, REMAINDER
 
 OF_ONE_RUN = RETIRED_KEYS | {COPY, CONSENSUS_TERM, CORRECTION}
 """Entries that are valid only together with those of the other workers of the same run."""

@@ -13,8 +13,8 @@ from torch import Tensor
 from decent_opt.checkpoint.files import Part, filled, names_in
 from decent_opt.checkpoint.layout import RankLayout, ShardSpec
 from decent_opt.errors import ConfigError
-from decent_opt.state.checksums import inner_tensors
-from decent_opt.state.param_groups import KEEPERS, SHARD
+from decent_opt.local_steps.state.param_groups import KEEPERS, SHARD
+from decent_opt.replica.checksums import inner_tensors
 
 
 class Replica:

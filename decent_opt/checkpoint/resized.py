@@ -32,7 +32,7 @@ from decent_opt.checkpoint.replica import Replica, dequantized
 from decent_opt.checkpoint.sharing import batches
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError
-from decent_opt.state.optimizer_state import REMAINDER
+from decent_opt.local_steps.state.optimizer_state import REMAINDER
 
 
 def resized(

@@ -16,10 +16,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.communication import Transport
-from decent_opt.state.checksums import checksums, inner_tensors
+from decent_opt.replica.checksums import checksums, inner_tensors
+from decent_opt.replica.collectives import average_
 
 _BATCH = 64 * 2**20  # bytes that are averaged at once
 

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from decent_opt.buckets.bucket import bytes_of
-from decent_opt.state.optimizer_state import hand_over
+from decent_opt.local_steps.state.optimizer_state import hand_over
+from decent_opt.replica.bucket import bytes_of
 
 
 class Staging:

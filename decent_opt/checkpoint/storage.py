@@ -35,7 +35,7 @@ from torch.utils.serialization import config as serialization
 from decent_opt._private_api import CHECKPOINTS
 from decent_opt.checkpoint.unpickling import METADATA, parse_metadata
 from decent_opt.errors import ConfigError
-from decent_opt.state.checksums import inner_tensors
+from decent_opt.replica.checksums import inner_tensors
 
 MANIFEST = "manifest.json"
 _DATA = "__0_0.distcp"

@@ -18,7 +18,7 @@ from decent_opt.checkpoint.layout import PartMetadata
 from decent_opt.checkpoint.unpickling import METADATA
 from decent_opt.communication import Transport, agreement
 from decent_opt.errors import ConfigError, Disagreement
-from decent_opt.state.param_groups import STEP
+from decent_opt.local_steps.state.param_groups import STEP
 
 
 class Found(NamedTuple):

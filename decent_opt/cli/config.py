@@ -137,8 +137,8 @@ def _rows(topology: Any) -> int | None:
 
 def _check_exchange(config: DecentConfig, workers: int | None) -> None:
     """Raise the `ConfigError` that training would raise for an invalid topology or compressor."""
-    from decent_opt.algorithms.cpd_sgdm.setup import check_topology
     from decent_opt.compression import make_compressor, names
+    from decent_opt.local_steps.cpd.setup import check_topology
 
     if not config.has_rounds:
         return

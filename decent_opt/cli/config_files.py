@@ -200,7 +200,7 @@ def _accelerate_job(file: str) -> Job | PlainJob:
 
 def _read_accelerate(file: str) -> tuple[Any, Layers]:
     """Return the config object that `accelerate launch` would load, and the options in its file."""
-    from decent_opt.integrations._internal.launcher.accelerate_launch import load_without_key
+    from decent_opt.launcher.accelerate_launch import load_without_key
 
     read_settings(file)  # It explains syntax errors better than Accelerate does.
     if find_spec("accelerate") is None:

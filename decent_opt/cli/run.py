@@ -72,7 +72,7 @@ def run(
     decent-opt run --config '{"bits": 2}' -- deepspeed train.py
     decent-opt run --config sparse -- srun python train.py
     """  # noqa: D301, E501 (the help keeps line breaks, and \b keeps the examples apart)
-    from decent_opt.integrations._internal.launcher.environment import Flags
-    from decent_opt.integrations._internal.launcher.start import run_command
+    from decent_opt.launcher.environment import Flags
+    from decent_opt.launcher.start import run_command
 
     run_command(config, command, Flags(compare, require, metrics, tensorboard, debug))

@@ -17,7 +17,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.host_claims import Claimed, open_claim
+from decent_opt.collectives.host_claims import Claimed, open_claim
 from decent_opt.communication.hosts import host_name
 from decent_opt.config import DecentConfig
 

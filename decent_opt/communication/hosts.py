@@ -1,6 +1,6 @@
 """Hierarchical communication: average gradients within a host at every step, and mix parameters across hosts.
 
-`worker/hosts.py` decides whether hosts are the workers, and `host_groups` lets a script create the groups itself.
+`local_steps/hosts.py` decides whether hosts are the workers, and `host_groups` lets a script create the groups itself.
 
 `HostTransport` connects hosts whose ranks hold copies of one replica, so that each message crosses the slow link only
 once. All ranks of a host compute the same messages. The first rank exchanges the first message with its counterparts on

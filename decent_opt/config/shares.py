@@ -3,7 +3,7 @@
 p is the smallest power of two whose gradients the link hides, but no more than training tolerates. Delay is harmful if
 the weights change much in the meantime, so that limit falls with rate / rms: the learning rate relative to the weights.
 `benchmarks/sparse_shares.py` and `benchmarks/sparse_replicas.py` have the runs behind these constants.
-The preset of `cpd` takes local steps only below the same `highest_rate` (`worker/high_rate.py`).
+The preset of `cpd` takes local steps only below the same `highest_rate` (`local_steps/high_rate.py`).
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ On a long link, the messages of several buckets travel together (`collectives/tr
 
 With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
 both methods, and a run can change to the method of its checkpoint while it is attached to a model. With `sparse`,
-the steps above cover low-rank factors and slices (`collectives/sparse/fresh_and_late.py`).
+the steps above cover low-rank factors and slices (`sparse/fresh_and_late.py`).
 """
 
 from __future__ import annotations
@@ -33,12 +33,11 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.collectives.allreduce.flatten import buckets_of, flattened
-from decent_opt.collectives.allreduce.intra_node import all_gather_, mean_, reduce_scatter_
-from decent_opt.collectives.allreduce.partition import Partition, chunks, partition
+from decent_opt.allreduce.partition import Partition, chunks, partition
+from decent_opt.collectives.flatten import buckets_of, flattened
 from decent_opt.collectives.gradient_access import expecting_access
+from decent_opt.collectives.intra_node import all_gather_, mean_, reduce_scatter_
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.collectives.transfers import Steps, TransferQueue, together
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
@@ -53,12 +52,13 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import Monitor
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
-    from decent_opt.collectives.sparse.fresh_and_late import Schedule
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.fresh_and_late import Schedule
+    from decent_opt.sparse.method import Sparse
+    from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks
 
 
 logger = logging.getLogger(__name__)
@@ -588,7 +588,7 @@ def _make_blocks(
     config: DecentConfig,
     buffers: BufferBlocks | None,
 ) -> BlockAllReduce:
-    from decent_opt.collectives.allreduce.blocks import BlockAllReduce  # The default method never loads it.
+    from decent_opt.sparsification.allreduce import BlockAllReduce  # The default method never loads it.
 
     return BlockAllReduce(config, transport, intra_node, scratch, buffers)
 

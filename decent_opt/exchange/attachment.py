@@ -27,11 +27,6 @@ from torch import nn
 from decent_opt._compile import untraced
 from decent_opt._debug import debug
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.loaded import drop_loaded_shards
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.hosts import consecutive_ranks
@@ -41,6 +36,11 @@ from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.loaded import drop_loaded_shards
+from decent_opt.exchange.replacements import Replacements
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.optimizer_steps import trains
@@ -48,7 +48,7 @@ from decent_opt.monitoring.process import process
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 _ATTRIBUTE = "_decent_attachment"  # of each module in the layout, so that the attachment lives as long as the model
@@ -147,7 +147,7 @@ class EngineAdapter(ABC):
 
 
 class ModuleAdapter(EngineAdapter):
-    """The adapter of a model without an engine, for which `worker/gradient_exchange.py` reports the exchanges."""
+    """The adapter of a model without an engine, for which `optim/gradient_exchange.py` reports the exchanges."""
 
     has_plain_collectives = False
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from decent_opt.collectives.sharded.collectives import Collectives
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.collectives.memory import MemoryPool
+from decent_opt.exchange.sharded import Collectives
 
 
 class _Loaded(NamedTuple):

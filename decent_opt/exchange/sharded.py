@@ -15,16 +15,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.collectives.allreduce.quantized import method_fingerprint
+from decent_opt.allreduce.sharded.all_gather import CachedAllGather
+from decent_opt.allreduce.sharded.fast_path import FastPath
+from decent_opt.allreduce.sharded.group import ShardGroup, shard_group
+from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.memory import MemoryPool, pools
 from decent_opt.collectives.meter import StepCosts
-from decent_opt.collectives.sharded.all_gather import CachedAllGather
-from decent_opt.collectives.sharded.fast_path import FastPath
-from decent_opt.collectives.sharded.group import ShardGroup, shard_group
-from decent_opt.collectives.sharded.memory import MemoryPool, pools
-from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import Traffic, agreement
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.allreduce import method_fingerprint
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import sharding_advice
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.progress import Progress

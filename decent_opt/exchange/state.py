@@ -17,8 +17,8 @@ from decent_opt.monitoring.optimizer_steps import observe_optimizers
 from decent_opt.monitoring.steps import StepCounter
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.allreduce.blocks import BlockAllReduce, BufferBlocks
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
+    from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks
 
 
 class ExchangeState:
@@ -87,7 +87,7 @@ class ExchangeState:
             self.sparse.close()
             self.sparse = None
         if config.has_schedule:
-            from decent_opt.collectives.sparse.method import Sparse  # The default method never loads it.
+            from decent_opt.sparse.method import Sparse  # The default method never loads it.
 
             self.sparse = Sparse(config)
         if self.prepare_sparse is not None and (prepare := self.prepare_sparse()) is not None:

@@ -17,16 +17,16 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from decent_opt.algorithms.step_scale import Measured
-from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.state import SmallState, share_of
 from decent_opt.islands.termination import TerminationSignal
 from decent_opt.islands.training import IslandTraining
+from decent_opt.local_steps.state.optimizer_state import HasState
+from decent_opt.local_steps.state.param_groups import DUE, ROUND
+from decent_opt.local_steps.step_scale import Measured
 from decent_opt.optim import Decentralized
-from decent_opt.state.optimizer_state import HasState
-from decent_opt.state.param_groups import DUE, ROUND
+from decent_opt.replica.collectives import broadcast_
 
 # What rank 0 may have changed: parameters and buffers; or the moments and the counters, too.
 VALUES, EVERYTHING = 1, 2

@@ -25,11 +25,11 @@ from decent_opt.islands.secret import read_secret
 from decent_opt.islands.sharded import GatheredModel, ShardedIslandRanks, ShardedOptimizer
 from decent_opt.islands.state import CHUNK
 from decent_opt.islands.training import IslandTraining
+from decent_opt.local_steps.state.optimizer_state import HasState
+from decent_opt.local_steps.state.replica import describe
+from decent_opt.local_steps.worker import Worker
 from decent_opt.optim import Decentralized
-from decent_opt.state.optimizer_state import HasState
-from decent_opt.state.replica import describe
-from decent_opt.worker.base import BaseWorker
-from decent_opt.worker.worker import Worker
+from decent_opt.optim.worker import BaseWorker
 
 logger = logging.getLogger(__name__)
 VARIABLE = MEET

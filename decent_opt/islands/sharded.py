@@ -20,8 +20,8 @@ from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.islands.ranks import IslandRanks, SharedModel
 from decent_opt.islands.training import IslandTraining
+from decent_opt.local_steps.state.param_groups import DUE, PERIOD, STEP, WARMUP, round_is_due
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import DUE, PERIOD, STEP, WARMUP, round_is_due
 
 # Requests that rank 0 may send while the other ranks wait in `_tell`.
 GATHER, GATHER_ALL = 3, 4

@@ -18,14 +18,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decent_opt.buckets.bucket import bytes_of
 from decent_opt.errors import ConfigError
 from decent_opt.islands.connections import Channel, Gone, MembersChanging
 from decent_opt.islands.island import Island, StateRequest
 from decent_opt.islands.link import STATE
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
-from decent_opt.state.optimizer_state import OF_ROUNDS, HasState
+from decent_opt.local_steps.state.optimizer_state import OF_ROUNDS, HasState
+from decent_opt.replica.bucket import bytes_of
 
 CHUNK = 4_000_000  # bytes per frame, so that other messages can be sent in between
 type State = dict[str, dict[Any, Any]]

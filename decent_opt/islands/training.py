@@ -22,8 +22,8 @@ from decent_opt.islands.serialization import Message
 from decent_opt.islands.state import SmallState, receive_state, send_state, share_of
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
+from decent_opt.local_steps.state.param_groups import STEP
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import STEP
 
 logger = logging.getLogger(__name__)
 REPORT = 2.0  # seconds between two reports

@@ -14,7 +14,6 @@ from concurrent.futures import TimeoutError as TooLate
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.errors import PeerLost
@@ -22,6 +21,7 @@ from decent_opt.islands.connections import Channel, Gone, Inbox
 from decent_opt.islands.link import COLLECTIVE, ROUND
 from decent_opt.islands.serialization import deserialize, serialize
 from decent_opt.islands.views import View
+from decent_opt.replica.bucket import bytes_of
 
 
 class IslandTransport:

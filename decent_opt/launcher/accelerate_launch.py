@@ -57,8 +57,8 @@ def load_without_key(file: str) -> tuple[Any, bool]:
 def _export(layer: Layer) -> None:
     # Only a file with the key pays for these imports.
     from decent_opt.config.merge import merge
-    from decent_opt.integrations._internal.launcher.activation import turn_off
-    from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags, portable_layers
+    from decent_opt.launcher.activation import turn_off
+    from decent_opt.launcher.environment import NO_FLAGS, export_flags, portable_layers
 
     others = [other for other in process_layers() if other.priority is not layer.priority]
     if layer.source != OFF:

@@ -11,9 +11,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._patching import replaced
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig, Source
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations import accelerate
 from decent_opt.integrations._internal.hugging_face.accelerate_resume import keep_averaging
 from decent_opt.integrations._internal.hugging_face.layout import (
@@ -27,18 +27,18 @@ from decent_opt.integrations._internal.hugging_face.layout import (
 )
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
-from decent_opt.integrations._internal.launcher.ddp_scripts import ddp_around
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.launcher.ddp_scripts import ddp_around
+from decent_opt.launcher.decision import (
     may_stay_plain,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher.messages import (
+from decent_opt.launcher.messages import (
     announce,
     print_rank0,
     tell_one_shard_group,
     tell_replaced,
 )
-from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
+from decent_opt.launcher.own_loops import needs_identical_replicas
 
 Pair = tuple[nn.Module, Optimizer]
 

@@ -14,10 +14,10 @@ from decent_opt._private_api import ACCELERATE, ACCELERATE_CPU
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back, leave_plain
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.decision import (
     train_plain,
 )
-from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.process import is_decentralized
 
@@ -55,7 +55,7 @@ def _patch_accelerator(module: Any) -> None:
 
     @functools.wraps(original_prepare)
     def prepare(self: Any, *objects: Any, device_placement: list[Any] | None = None) -> Any:
-        from decent_opt.integrations._internal.launcher.accelerate_prepare import prepare_pairs
+        from decent_opt.launcher.accelerate_prepare import prepare_pairs
 
         if self in script.plain_accelerators:
             leave_plain(*objects)

@@ -12,10 +12,10 @@ from decent_opt.config import VARIABLE
 from decent_opt.config.layers import export_layers, process_layers
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher.environment import INTERFACE
-from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
-from decent_opt.integrations._internal.launcher.messages import tell_off
-from decent_opt.integrations._internal.launcher.slurm import offer_variables
+from decent_opt.launcher.environment import INTERFACE
+from decent_opt.launcher.install import apply_patches, is_installed
+from decent_opt.launcher.messages import tell_off
+from decent_opt.launcher.slurm import offer_variables
 from decent_opt.monitoring.activity import is_ray_worker, mark_active
 
 

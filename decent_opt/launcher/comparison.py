@@ -24,10 +24,10 @@ from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.votes import Polls
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank
 from decent_opt.monitoring.job_sinks import write_event

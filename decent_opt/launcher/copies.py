@@ -21,9 +21,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.collectives.attachment import Attachment
 from decent_opt.communication.votes import Polls
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.integrations._internal.broadcasts import is_readable
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
 

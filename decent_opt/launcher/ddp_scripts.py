@@ -17,10 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._compile import untraced
 from decent_opt._patching import DDP, is_in_integration, patch
 from decent_opt._private_api import DDP_BROADCAST, LAUNCHER_DDP
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment, attachment_of
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import check_not_elastic
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import Attachment, attachment_of
 from decent_opt.integrations._internal.broadcasts import differing_tensors
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations._internal.ddp.script_hooks import (
@@ -34,18 +34,18 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
     report_replaced,
 )
 from decent_opt.integrations._internal.fallback import is_default_method, is_left_plain
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.launcher.decision import (
     current_job,
     may_stay_plain,
     plain_if_unsupported,
 )
-from decent_opt.integrations._internal.launcher.messages import (
+from decent_opt.launcher.messages import (
     announce,
     print_rank0,
     tell_state_is_unsaved,
 )
-from decent_opt.integrations._internal.launcher_state import script
-from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.monitoring.optimizer_steps import trains, watch_ddp
 from decent_opt.monitoring.process import process
 

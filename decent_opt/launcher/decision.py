@@ -27,19 +27,19 @@ from torch import nn
 from decent_opt._exit import at_exit
 from decent_opt._patching import on_revert
 from decent_opt._private_api import PROCESS_GROUPS
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.votes import Polls
 from decent_opt.config import DecentConfig, Source
 from decent_opt.config.switches import Switch, raise_if_required
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.loaded import drop_loaded_shards
 from decent_opt.integrations._internal.fallback import fall_back, is_default_method, is_left_plain, leave_plain
-from decent_opt.integrations._internal.launcher import fast_network
-from decent_opt.integrations._internal.launcher.comparison import Comparison
-from decent_opt.integrations._internal.launcher.copies import CopyCheck
-from decent_opt.integrations._internal.launcher.messages import print_rank0
 from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher import fast_network
+from decent_opt.launcher.comparison import Comparison
+from decent_opt.launcher.copies import CopyCheck
+from decent_opt.launcher.messages import print_rank0
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.process import process
 

@@ -14,10 +14,10 @@ import torch.distributed as dist
 from decent_opt._patching import patch
 from decent_opt._private_api import DEEPSPEED, PROCESS_GROUPS
 from decent_opt._signatures import signature
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of, with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import skip_equal_broadcasts
@@ -32,17 +32,17 @@ from decent_opt.integrations._internal.deepspeed.config_guard import has_block
 from decent_opt.integrations._internal.deepspeed.saved_files import keep_averaging
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import options_for_shard_groups
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.launcher.callers import calling_integration
+from decent_opt.launcher.decision import (
     plain_if_unsupported,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher.messages import (
+from decent_opt.launcher.messages import (
     announce,
     tell_one_shard_group,
     tell_replaced,
 )
-from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
+from decent_opt.launcher.own_loops import needs_identical_replicas
 from decent_opt.monitoring.activity import record_active
 
 

@@ -27,6 +27,6 @@ def enable(config: Source = None) -> None:
         ConfigError: If the options are invalid, or if a distributed model or a Trainer was created without them.
         Disagreement: If other ranks do not call it within the process group's timeout, or select another method.
     """
-    from decent_opt.integrations._internal.launcher.running_process import enable_here
+    from decent_opt.launcher.running_process import enable_here
 
     enable_here(config)

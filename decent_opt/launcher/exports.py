@@ -16,9 +16,9 @@ from torch import Tensor, nn
 
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import TESTED, TRL_EXPORT, VERL_EXPORT
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.activity import is_first_rank

@@ -9,7 +9,6 @@ import math
 
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import Attachment
 from decent_opt.communication.bandwidth_test import (
     FAST_BITS_PER_GPU,
     UNCERTAIN_BITS_PER_GPU,
@@ -17,6 +16,7 @@ from decent_opt.communication.bandwidth_test import (
     measure_bits_per_gpu,
 )
 from decent_opt.communication.warm_up import connect_reductions
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.job_sinks import write_event
 

@@ -13,7 +13,7 @@ from multiprocessing import popen_forkserver
 from typing import Any
 
 from decent_opt._patching import patch
-from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
+from decent_opt.launcher.environment import BOOTSTRAP
 
 
 def pass_options(apply: Callable[[], None]) -> None:

@@ -14,18 +14,18 @@ from torch import nn
 from decent_opt._compile import untraced
 from decent_opt._patching import patch
 from decent_opt._private_api import FSDP1_SHARDS, LAUNCHER_FSDP1
-from decent_opt.collectives.attachment import attach, attachment_of
 from decent_opt.config.merge import merge
+from decent_opt.exchange.attachment import attach, attachment_of
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1.options import check_options
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.decision import (
     plain_if_unsupported,
 )
-from decent_opt.integrations._internal.launcher.messages import (
+from decent_opt.launcher.messages import (
     announce,
     print_rank0,
 )
-from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.process import process
 

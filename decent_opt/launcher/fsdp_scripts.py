@@ -21,10 +21,10 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from decent_opt._patching import patch
 from decent_opt._private_api import LAUNCHER_FSDP
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import MEET
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.distributed import (
     add_memory_advice,
     group_size,
@@ -33,12 +33,12 @@ from decent_opt.integrations._internal.distributed import (
 )
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.hugging_face.sharding import is_preparing_by_host
-from decent_opt.integrations._internal.launcher.callers import calling_integration
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.launcher.callers import calling_integration
+from decent_opt.launcher.decision import (
     plain_if_unsupported,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher.messages import (
+from decent_opt.launcher.messages import (
     announce,
     tell_one_shard_group,
     tell_replaced,

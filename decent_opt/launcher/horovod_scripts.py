@@ -15,15 +15,15 @@ from torch import Tensor
 from decent_opt._marker import MARKER
 from decent_opt._patching import patch
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.collectives.attachment import EngineAdapter, attach
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.attachment import EngineAdapter, attach
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
-from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
-from decent_opt.integrations._internal.launcher.process_group import leave_children_alone
+from decent_opt.launcher.messages import print_rank0, tell_replaced, tell_state_is_unsaved
+from decent_opt.launcher.own_loops import needs_identical_replicas
+from decent_opt.launcher.process_group import leave_children_alone
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.activity import record_active, report_as_first_rank
 from decent_opt.monitoring.announcements import launcher_usage

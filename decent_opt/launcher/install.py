@@ -11,28 +11,28 @@ import torch.multiprocessing
 from decent_opt._patching import after_import, has_run, on_revert, once, patch
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
 from decent_opt.integrations._internal.hugging_face.sharding import prepare_for_sharding
-from decent_opt.integrations._internal.launcher import (
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher import (
     ddp_scripts,
     fsdp1_scripts,
     fsdp_scripts,
     horovod_scripts,
     megatron_scripts,
 )
-from decent_opt.integrations._internal.launcher.accelerators import patch_accelerators
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.launcher.accelerators import patch_accelerators
+from decent_opt.launcher.decision import (
     install_decisions,
 )
-from decent_opt.integrations._internal.launcher.exports import patch_exports
-from decent_opt.integrations._internal.launcher.optimizers import patch_loops
-from decent_opt.integrations._internal.launcher.process_group import patch_process_group
-from decent_opt.integrations._internal.launcher.ray_workers import adapt_ray_worker
-from decent_opt.integrations._internal.launcher.trainers import patch_trainers
-from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.exports import patch_exports
+from decent_opt.launcher.optimizers import patch_loops
+from decent_opt.launcher.process_group import patch_process_group
+from decent_opt.launcher.ray_workers import adapt_ray_worker
+from decent_opt.launcher.trainers import patch_trainers
 from decent_opt.monitoring.activity import is_ray_worker
 
 
 def _patch_deepspeed(module: Any) -> None:
-    from decent_opt.integrations._internal.launcher import deepspeed_scripts  # Other jobs need none of its imports.
+    from decent_opt.launcher import deepspeed_scripts  # Other jobs need none of its imports.
 
     deepspeed_scripts.patch_deepspeed(module)
 

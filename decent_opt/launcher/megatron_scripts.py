@@ -6,13 +6,13 @@ from functools import wraps
 from typing import Any
 
 from decent_opt._patching import is_in_integration, patch
-from decent_opt.collectives.attachment import attach
 from decent_opt.config.merge import merge
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.exchange.attachment import attach
+from decent_opt.launcher.decision import (
     plain_if_unsupported,
 )
-from decent_opt.integrations._internal.launcher.messages import announce
+from decent_opt.launcher.messages import announce
 
 MODULE = "megatron.core.distributed.distributed_data_parallel"
 

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import torch.distributed as dist
 
 from decent_opt._debug import debug
-from decent_opt.collectives.attachment import Attachment
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.switches import Switch
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import is_first_rank, is_ray_worker, record_active
 

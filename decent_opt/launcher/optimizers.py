@@ -18,10 +18,10 @@ from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.ddp.loaded_state import check_loaded_state
 from decent_opt.integrations._internal.ddp.script_hooks import Hook
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.launcher.ddp_scripts import has_allreduce
-from decent_opt.integrations._internal.launcher.messages import print_rank0, workers
-from decent_opt.integrations._internal.launcher.own_loops import needs_identical_replicas
 from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.ddp_scripts import has_allreduce
+from decent_opt.launcher.messages import print_rank0, workers
+from decent_opt.launcher.own_loops import needs_identical_replicas
 from decent_opt.monitoring.activity import is_active
 from decent_opt.monitoring.optimizer_events import Order, members_of, subscribe
 from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains

@@ -28,10 +28,10 @@ from decent_opt.config.merge import merge
 from decent_opt.config.switches import Switch
 from decent_opt.errors import Disagreement, Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
-from decent_opt.integrations._internal.launcher.decision import current_job
-from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
-from decent_opt.integrations._internal.launcher.slurm import complete_variables
 from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.decision import current_job
+from decent_opt.launcher.environment import BOOTSTRAP
+from decent_opt.launcher.slurm import complete_variables
 from decent_opt.monitoring.activity import record_missing_ranks, report_as_first_rank
 from decent_opt.monitoring.process import process
 

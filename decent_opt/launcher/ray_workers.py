@@ -14,7 +14,7 @@ from typing import Any
 
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import RAY_ACTORS
-from decent_opt.collectives.sharded import host_claims
+from decent_opt.collectives import host_claims
 from decent_opt.monitoring.report import summarize_between_calls
 
 _MANAGER = "ray._private.function_manager"

@@ -29,12 +29,12 @@ from decent_opt.config.merge import merge, merge_layers
 from decent_opt.config.sources import OFF, is_off
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher import activation, environment
-from decent_opt.integrations._internal.launcher.environment import NO_FLAGS, export_flags
-from decent_opt.integrations._internal.launcher.fork_server import pass_options
-from decent_opt.integrations._internal.launcher.install import is_installed
-from decent_opt.integrations._internal.launcher.messages import print_rank0, tell_off
-from decent_opt.integrations._internal.launcher.process_group import join_ranks
+from decent_opt.launcher import activation, environment
+from decent_opt.launcher.environment import NO_FLAGS, export_flags
+from decent_opt.launcher.fork_server import pass_options
+from decent_opt.launcher.install import is_installed
+from decent_opt.launcher.messages import print_rank0, tell_off
+from decent_opt.launcher.process_group import join_ranks
 from decent_opt.monitoring.activity import ENABLED, create_own_marker, is_ray_worker
 from decent_opt.monitoring.announcements import say
 

@@ -21,7 +21,7 @@ import torch.distributed as dist
 
 from decent_opt._patching import on_revert, once, patch
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.callers import asking_module
+from decent_opt.launcher.callers import asking_module
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.monitoring.announcements import say_once
 

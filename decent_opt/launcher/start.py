@@ -16,8 +16,8 @@ from decent_opt.config.merge import merge
 from decent_opt.config.sources import is_off
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.integrations._internal.launcher.environment import (
+from decent_opt.launcher import supervisor
+from decent_opt.launcher.environment import (
     NO_FLAGS,
     Flags,
     export_bootstrap,
@@ -68,7 +68,7 @@ def run_script(
         ConfigError: If the options are invalid or the script does not exist.
     """
     # These import torch, which `run_command` leaves to its command.
-    from decent_opt.integrations._internal.launcher.activation import activate
+    from decent_opt.launcher.activation import activate
     from decent_opt.monitoring.activity import create_own_marker, is_first_rank
 
     is_on = _export_settings(config, flags)
@@ -132,7 +132,7 @@ def _export_settings(config: str | None, flags: Flags) -> bool:
         export_options(config)
         export_flags(flags, merge())
     else:
-        from decent_opt.integrations._internal.launcher.activation import turn_off
+        from decent_opt.launcher.activation import turn_off
 
         turn_off(setting)
     return setting is None

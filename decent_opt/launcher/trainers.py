@@ -13,11 +13,11 @@ from decent_opt.config.merge import merge
 from decent_opt.errors import Unsupported
 from decent_opt.integrations._internal.fallback import fall_back
 from decent_opt.integrations._internal.hugging_face.layout import with_plugin
-from decent_opt.integrations._internal.launcher.decision import (
+from decent_opt.integrations._internal.launcher_state import script
+from decent_opt.launcher.decision import (
     may_stay_plain,
     train_plain,
 )
-from decent_opt.integrations._internal.launcher_state import script
 
 
 def patch_trainers() -> None:
@@ -53,8 +53,8 @@ def _with_mixin(trainer: type) -> type:
     from transformers import TrainerCallback
 
     from decent_opt.integrations._internal.hugging_face.trainer_base import BeginAndEnd, TrainerHooks
-    from decent_opt.integrations._internal.launcher.accelerate_prepare import describe_training
     from decent_opt.integrations.transformers import DecentTrainerMixin
+    from decent_opt.launcher.accelerate_prepare import describe_training
 
     if issubclass(trainer, DecentTrainerMixin):
         return trainer

@@ -1,6 +1,6 @@
 """The interface between a worker and its algorithm, and the parts of a round that all algorithms share.
 
-The worker (`worker/worker.py`) decides when something happens, and the algorithm decides what is sent:
+The worker (`local_steps/worker.py`) decides when something happens, and the algorithm decides what is sent:
 
     run_round                  when a round is due; it calls `exchange`, or takes an exact average instead
     finish_round               before anything that needs the result of an overlapped round
@@ -11,7 +11,7 @@ Every algorithm follows these rules:
 
 * A round has two phases. The first encodes and sends the messages, and the second waits for them and applies them.
   Training may continue in between. Blocking PD-SGDM rounds process one bucket at a time to limit memory.
-* Each bucket is one uint8 message per peer, with a header that the receiver checks (`buckets/message.py`).
+* Each bucket is one uint8 message per peer, with a header that the receiver checks (`local_steps/messages/message.py`).
 * State is stored where torch expects it, under keys that start with `decent_`: options and counters in `param_groups`,
   and tensors in `optimizer.state[param]`.
 * State tensors are created no earlier than the first step. `torch.distributed.checkpoint` initializes an optimizer only
@@ -32,29 +32,29 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.identical_workers import IdenticalWorkersCheck
-from decent_opt.algorithms.step_scale import StepScale
-from decent_opt.buckets.bucket import Fragment
-from decent_opt.buckets.collectives import average_
-from decent_opt.buckets.stats import RoundStats, exact_average_stats
 from decent_opt.communication import Transport, ring_all_reduce_bytes
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.values import parts_for
+from decent_opt.local_steps.identical_workers import IdenticalWorkersCheck
+from decent_opt.local_steps.messages.stats import RoundStats, exact_average_stats
+from decent_opt.local_steps.state import outer_momentum, param_groups
+from decent_opt.local_steps.state.buffers import NonOptimizedTensors
+from decent_opt.local_steps.state.consistency import LastMixed, digest_of
+from decent_opt.local_steps.state.extremes import finite_masks, with_masks
+from decent_opt.local_steps.state.last_round import LastRound
+from decent_opt.local_steps.state.nonfinite import NonFiniteRecovery, nothing_left
+from decent_opt.local_steps.state.optimizer_state import OF_ROUNDS, REMAINDER, OwnState
+from decent_opt.local_steps.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, ROUND, STEP, SYNC, period_now
+from decent_opt.local_steps.state.period_fit import fit_in_force
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.local_steps.step_scale import StepScale
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.state import outer_momentum, param_groups
-from decent_opt.state.buffers import NonOptimizedTensors
-from decent_opt.state.checksums import Checksums
-from decent_opt.state.consistency import LastMixed, digest_of
-from decent_opt.state.extremes import finite_masks, with_masks
-from decent_opt.state.last_round import LastRound
-from decent_opt.state.nonfinite import NonFiniteRecovery, nothing_left
-from decent_opt.state.optimizer_state import OF_ROUNDS, REMAINDER, OwnState
-from decent_opt.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, ROUND, STEP, SYNC, period_now
-from decent_opt.state.period_fit import fit_in_force
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports
+from decent_opt.replica.bucket import Fragment
+from decent_opt.replica.checksums import Checksums
+from decent_opt.replica.collectives import average_
 from decent_opt.topology import Peers, Topology
 
 

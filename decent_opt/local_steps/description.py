@@ -7,11 +7,11 @@ from fnmatch import fnmatchcase
 
 from torch import Tensor
 
-from decent_opt.algorithms.base import Algorithm
 from decent_opt.communication.transport import world_of
 from decent_opt.compression.base import Layout
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.state.param_groups import period_now
 from decent_opt.monitoring.description import Method, Network
-from decent_opt.state.param_groups import period_now
 
 
 def method_of(algorithm: Algorithm, reason: str) -> Method:

@@ -9,20 +9,20 @@ from contextlib import nullcontext
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam, stepping_optimizer
-from decent_opt.algorithms.base import AlgorithmSetup
-from decent_opt.algorithms.setup import make_setup
 from decent_opt.communication import Transport, agreement
 from decent_opt.communication.transport import world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state import param_groups
-from decent_opt.state.consistency import digest_of, fingerprint_of
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_, digests
-from decent_opt.state.replica import PIPELINE_HINT, Replica, describe
-from decent_opt.state.saved_method import enter_method
-from decent_opt.state.sharding import Transports, check_layout
+from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam, stepping_optimizer
+from decent_opt.local_steps.algorithm import AlgorithmSetup
+from decent_opt.local_steps.setup import make_setup
+from decent_opt.local_steps.state import param_groups
+from decent_opt.local_steps.state.consistency import digest_of, fingerprint_of
+from decent_opt.local_steps.state.replica import PIPELINE_HINT, Replica, describe
+from decent_opt.local_steps.state.saved_method import enter_method
+from decent_opt.local_steps.state.sharding import Transports, check_layout
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.initial_sync import broadcast_differing_, digests
 
 logger = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ therefore applies the rule of `sparse` (`config/shares.py`), unless the options 
     2. Switch:   if that crosses the limit, they average their replicas. On the way up, they also merge their moments.
     3. Step:     above the limit, each step averages its gradients as in the warm-up, but quantized. No round runs.
 
-Only a known update that is normalized says how far a rate moves the weights (`algorithms/known_updates.py`). Other
+Only a known update that is normalized says how far a rate moves the weights (`local_steps/known_updates.py`). Other
 optimizers, such as SGD, always take local steps.
 """
 
@@ -21,21 +21,21 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import Algorithm
-from decent_opt.algorithms.known_updates import Group, Update, known_updates, uses_rate
-from decent_opt.algorithms.step_scale import is_rms_due
-from decent_opt.buckets.collectives import broadcast_
-from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.config.shares import highest_rate
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.auto_period import AutoPeriod
+from decent_opt.local_steps.hosts import merge_adam_moments_
+from decent_opt.local_steps.known_updates import Group, Update, known_updates, uses_rate
+from decent_opt.local_steps.mean_gradients import BITS
+from decent_opt.local_steps.state.consistency import ask_everyone
+from decent_opt.local_steps.state.param_groups import STEP, WARMUP
+from decent_opt.local_steps.state.period_fit import follows_rate, is_rate_high, write_rate
+from decent_opt.local_steps.state.replica import OWN_PREFIX
+from decent_opt.local_steps.step_scale import is_rms_due
 from decent_opt.monitoring.announcements import with_details
-from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.param_groups import STEP, WARMUP
-from decent_opt.state.period_fit import follows_rate, is_rate_high, write_rate
-from decent_opt.state.replica import OWN_PREFIX
-from decent_opt.worker.auto_period import AutoPeriod
-from decent_opt.worker.hosts import merge_adam_moments_
-from decent_opt.worker.mean_gradients import BITS
+from decent_opt.replica.collectives import broadcast_
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.weight_size import weight_sums
 
 _LIMIT = highest_rate(is_sharded=False)
 

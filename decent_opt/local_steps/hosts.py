@@ -16,22 +16,22 @@ import torch
 import torch.distributed as dist
 from torch.nn.utils import get_total_norm
 
-from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.host_transports import connect_hosts
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
-from decent_opt.state.checksums import checksums
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import parameters_of
-from decent_opt.state.param_groups import AUTO, MATRIX, PER_RANK, STEP
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports, needs_closure
+from decent_opt.local_steps.host_gradients import HostGradients
+from decent_opt.local_steps.local_step import Closure, Scaling
+from decent_opt.local_steps.state.param_groups import AUTO, MATRIX, PER_RANK, STEP
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports, needs_closure
+from decent_opt.replica.checksums import checksums
+from decent_opt.replica.collectives import average_, broadcast_
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.initial_sync import parameters_of
 from decent_opt.topology import make_topology
-from decent_opt.worker.host_gradients import HostGradients
-from decent_opt.worker.local_step import Closure, Scaling
 
 logger = logging.getLogger(__name__)
 

@@ -6,9 +6,9 @@ import logging
 
 import torch
 
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank
+from decent_opt.communication.host_copy import HostCopy
+from decent_opt.local_steps.messages.stats import RoundStats
 
 logger = logging.getLogger(__name__)
 

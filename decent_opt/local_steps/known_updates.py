@@ -1,7 +1,7 @@
 """The optimizers whose update is known: what their learning rate means, and how they decay the weights.
 
 An optimizer's keys do not tell that, so the table lists classes. Only these get scaled steps (`step_scale.py`), and
-only their rates can be compared with the weights (`worker/high_rate.py`).
+only their rates can be compared with the weights (`local_steps/high_rate.py`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decent_opt.algorithms.adam.detect import stepping_optimizer
+from decent_opt.local_steps.adam.detect import stepping_optimizer
 
 type Group = dict[str, Any]
 

@@ -1,7 +1,7 @@
 """Take the base optimizer's step, on this worker's own gradients or on the mean of all workers' gradients.
 
 The mean is used during the warm-up, and whenever a base optimizer that learns from averaged gradients asks for it
-(`LearnsFromAverages` in `algorithms/adam/detect.py`). While the rate is high, it is quantized (`high_rate.py`).
+(`LearnsFromAverages` in `local_steps/adam/detect.py`). While the rate is high, it is quantized (`high_rate.py`).
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.adam.detect import LearnsFromAverages, is_adam
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
-from decent_opt.algorithms.base import Algorithm
-from decent_opt.buckets.stats import exact_average_stats
-from decent_opt.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
-from decent_opt.state.period_fit import is_rate_high
-from decent_opt.state.sharding import needs_closure
-from decent_opt.worker.mean_gradients import QuantizedMean, average_gradients_
-from decent_opt.worker.peer_loss import Surviving, UnevenData
+from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam
+from decent_opt.local_steps.adam.local_correction import correct_second_moment_, note_before_step
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.mean_gradients import QuantizedMean, average_gradients_
+from decent_opt.local_steps.messages.stats import exact_average_stats
+from decent_opt.local_steps.peer_loss import Surviving, UnevenData
+from decent_opt.local_steps.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.local_steps.state.period_fit import is_rate_high
+from decent_opt.local_steps.state.sharding import needs_closure
 
 logger = logging.getLogger(__name__)
 Closure = Callable[[], Any]

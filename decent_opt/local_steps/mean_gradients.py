@@ -21,15 +21,15 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.buckets.bucket import not_finite
-from decent_opt.buckets.collectives import average_
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import Transport, global_rank
 from decent_opt.communication.transport import world_of
 from decent_opt.errors import ConfigError
-from decent_opt.state.sharding import Transports
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.state import ExchangeState
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
+from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.replica.bucket import not_finite
+from decent_opt.replica.collectives import average_
 
 logger = logging.getLogger(__name__)
 

@@ -20,7 +20,6 @@ from typing import Protocol
 
 import torch
 
-from decent_opt.algorithms.base import Algorithm
 from decent_opt.communication import (
     DistributedTransport,
     RollCall,
@@ -32,7 +31,8 @@ from decent_opt.communication import (
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.state.sharding import Transports
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.topology import Topology
 
 logger = logging.getLogger(__name__)

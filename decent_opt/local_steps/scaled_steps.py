@@ -1,11 +1,11 @@
-"""Scale the learning rate for the duration of an optimizer's update, by the factor of `algorithms/step_scale.py`.
+"""Scale the learning rate for the duration of an optimizer's update, by the factor of `local_steps/step_scale.py`.
 
 The last of the optimizer's step pre-hooks scales the rate, and the first of its post-hooks restores it. So schedulers,
 logs, closures and other hooks see only the script's values, in every engine, and the optimizer's state is not touched.
 If a subclass extends `step`, the two enclose only its call of the known `step`, since the rest may set the rate itself.
 
 Decoupled weight decay is proportional to the rate, and is therefore divided by the factor. With SGD, the factor
-raises the threshold of gradient clipping instead. Optimizers that `algorithms/known_updates.py` does not list are left
+raises the threshold of gradient clipping instead. Optimizers that `local_steps/known_updates.py` does not list are left
 alone, with a warning.
 """
 
@@ -29,11 +29,11 @@ from decent_opt._compile import untraced
 from decent_opt._patching import patch_subclass
 from decent_opt._private_api import SCALED_STEPS
 from decent_opt._warnings import warn_for_job
-from decent_opt.algorithms.known_updates import Group, Update, known_class, uses_rate
-from decent_opt.algorithms.step_scale import StepScale
-from decent_opt.collectives.sparse.optimizers import inherits_step
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.worker.local_step import LocalStep, Scaling, called, closure_in, with_closure
+from decent_opt.local_steps.known_updates import Group, Update, known_class, uses_rate
+from decent_opt.local_steps.local_step import LocalStep, Scaling, called, closure_in, with_closure
+from decent_opt.local_steps.step_scale import StepScale
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.sparse.optimizers import inherits_step
 
 logger = logging.getLogger(__name__)
 

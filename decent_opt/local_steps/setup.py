@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from decent_opt._private_api import LOCAL_STEPS
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
-from decent_opt.algorithms.pd_sgdm.algorithm import PDSGDMAlgorithm
 from decent_opt.communication.transport import weights_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports
+from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
+from decent_opt.local_steps.cpd.algorithm import CPDSGDMAlgorithm
+from decent_opt.local_steps.pd.algorithm import PDSGDMAlgorithm
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.topology import make_topology
 from decent_opt.topology.base import WeightedTopology
 

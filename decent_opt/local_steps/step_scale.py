@@ -19,7 +19,7 @@ instead, with the size of a clipped step as the rate.
 
 The samples have their own v, so this works however Adam stores its moments. A result is adopted two rounds after
 its samples were sent: the host then never waits for a GPU, and saving between two steps cannot change the run.
-`worker/scaled_steps.py` applies the factor.
+`local_steps/scaled_steps.py` applies the factor.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.known_updates import known_updates
-from decent_opt.buckets.bucket import flatten
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.weight_size import weight_sums
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.config import DecentConfig
-from decent_opt.state.param_groups import observed, set_observed
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
+from decent_opt.local_steps.known_updates import known_updates
+from decent_opt.local_steps.state.param_groups import observed, set_observed
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica.bucket import flatten
+from decent_opt.replica.weight_size import weight_sums
 
 LIMIT = 0.003  # the largest scaled rate, relative to the weights
 SMOOTHING = 0.9

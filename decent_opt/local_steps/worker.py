@@ -1,7 +1,7 @@
 """`Worker`: everything that one worker does around the base optimizer's step.
 
 An optimizer step consists of `before_step`, the base optimizer's own step (`local_step.py`) and `after_step`. The last
-counts the step and, when a round is due, lets the algorithm run it (`algorithms/base.py`). `Decentralized` calls them
+counts the step and, when a round is due, lets the algorithm run it (`algorithm.py`). `Decentralized` calls them
 via `run_step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
 groups (`state/param_groups.py`).
 
@@ -28,38 +28,38 @@ from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run
 
 from decent_opt._compile import untraced
 from decent_opt._upgrades import upgrade_state
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.setup import make_setup, make_setup_after_regrouping
-from decent_opt.buckets.collectives import broadcast_
-from decent_opt.buckets.stats import exact_average_stats
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError, DecentError, PeerLost
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
+from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
+from decent_opt.local_steps.auto_period import AutoPeriod
+from decent_opt.local_steps.averages.averaging import Consensus
+from decent_opt.local_steps.description import adapted, method_of
+from decent_opt.local_steps.handshake import agree, take_values_of_rank_0, warn_about_options
+from decent_opt.local_steps.high_rate import HighRate
+from decent_opt.local_steps.hosts import JOIN, HostWorkers
+from decent_opt.local_steps.local_step import Closure, LocalStep, Scaling, called, is_state_probe
+from decent_opt.local_steps.messages.stats import exact_average_stats
+from decent_opt.local_steps.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
+from decent_opt.local_steps.scaled_steps import ScaledSteps, clip_for_mean
+from decent_opt.local_steps.setup import make_setup, make_setup_after_regrouping
+from decent_opt.local_steps.state import param_groups
+from decent_opt.local_steps.state.buffers import NonOptimizedTensors
+from decent_opt.local_steps.state.moves import Placement, follow_aliases
+from decent_opt.local_steps.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
+from decent_opt.local_steps.state.replica import Replica, describe
+from decent_opt.local_steps.state.saved_method import enter_method, saved_method
+from decent_opt.local_steps.state.sharding import ShardedState, Transports, check_part, needs_closure
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.description import Method
-from decent_opt.state import param_groups
-from decent_opt.state.buffers import NonOptimizedTensors
-from decent_opt.state.initial_sync import digests
-from decent_opt.state.moves import Placement, follow_aliases
-from decent_opt.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
-from decent_opt.state.replica import Replica, describe
-from decent_opt.state.saved_method import enter_method, saved_method
-from decent_opt.state.sharding import ShardedState, Transports, check_part, needs_closure
+from decent_opt.optim.worker import Wrapper
+from decent_opt.replica.collectives import broadcast_
+from decent_opt.replica.initial_sync import digests
 from decent_opt.topology import Topology
-from decent_opt.worker.auto_period import AutoPeriod
-from decent_opt.worker.averaging import Consensus
-from decent_opt.worker.base import Wrapper
-from decent_opt.worker.description import adapted, method_of
-from decent_opt.worker.handshake import agree, take_values_of_rank_0, warn_about_options
-from decent_opt.worker.high_rate import HighRate
-from decent_opt.worker.hosts import JOIN, HostWorkers
-from decent_opt.worker.local_step import Closure, LocalStep, Scaling, called, is_state_probe
-from decent_opt.worker.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
-from decent_opt.worker.scaled_steps import ScaledSteps, clip_for_mean
 
 logger = logging.getLogger(__name__)
 

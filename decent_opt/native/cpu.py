@@ -2,7 +2,7 @@
 
 Every kernel requires `available()` to be true, and releases the GIL while it runs. The C code trusts the piece lengths
 of the first vector, so the wrappers compare them with those of the other vectors. That pieces are dense and float32 is
-ensured when the buckets are built (`buckets/bucket.py`, `buckets/compressed.py`).
+ensured when the buckets are built (`replica/bucket.py`, `local_steps/cpd/bucket.py`).
 
 A pass over a bucket leaves the CPU caches cold, which makes the next torch call ten times slower than usual. Parts of
 messages are therefore passed by address, and scalars are returned as Python numbers.
@@ -102,7 +102,7 @@ def mix_(
     """Apply x <- x + gamma z, except for elements that stay 0.
 
     Args:
-        few: the threshold `FEW` of `buckets/fused_ops.py`.
+        few: the threshold `FEW` of `local_steps/cpd/fused_ops.py`.
         reach: the factor 1 / (1 - w_kk) in the neighbors' mean.
     """
     check_lengths(x, pulls, copies)

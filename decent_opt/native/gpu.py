@@ -137,7 +137,7 @@ def correct_(
     """Apply x <- x + gamma z in one launch. Only x may have a 16-bit dtype.
 
     A zero of x stays 0 unless |copy + reach z| exceeds `few` times the surrounding mean of |x - copy|
-    (`buckets/fused_ops.py`).
+    (`local_steps/cpd/fused_ops.py`).
     """
     pieces = piece_table([x, remainders, copies, z])
     stretches = _stretches(tuple(map(Tensor.numel, x)), pieces.device)

@@ -3,7 +3,7 @@
 
 /* ---- dense messages ------------------------------------------------------------------------------------------- */
 
-/* Sum a message's 8-byte words modulo 2^64, and XOR the sum of the remaining bytes (buckets/message.py). */
+/* Sum a message's 8-byte words modulo 2^64, and XOR the sum of the remaining bytes (local_steps/messages/message.py). */
 uint64_t checksum(const uint8_t *bytes, int64_t n) {
     uint64_t sum = 0, rest = 0;
     for (int64_t i = 0; i < n / 8; i++) { uint64_t word; memcpy(&word, bytes + 8 * i, 8); sum += word; }

@@ -1,4 +1,4 @@
-/* Add the consensus term z to x, and keep the zeros that all workers share (buckets/fused_ops.py). */
+/* Add the consensus term z to x, and keep the zeros that all workers share (local_steps/cpd/fused_ops.py). */
 #include "signs.h"
 
 /* x <- x + gamma z, with the same rounding in every position. */

@@ -1,4 +1,4 @@
-/* The passes of collectives/sparse/passes_reference.py, over the matrices of a table (passes_table.py).
+/* The passes of sparse/passes_reference.py, over the matrices of a table (passes_table.py).
 
    A gradient is float32 or bfloat16. Factors and bases are transposed, (rank, length). Those in float32 are padded with
    zeros to RANK rows, so that the loops over a matrix are the same for every rank. */
@@ -100,7 +100,7 @@ INLINE float sum_of(Lanes values) {
     return sum;
 }
 
-/* -- the algebra of collectives/sparse/low_rank.py ----------------------------------------------------------------- */
+/* -- the algebra of sparse/low_rank.py ----------------------------------------------------------------- */
 
 INLINE void put_on_grid(int64_t length, float *factor) {
 #pragma omp simd

@@ -1,4 +1,4 @@
-"""Typed wrappers of `passes.c`. They implement `collectives/sparse/passes_reference.py`, and release the GIL."""
+"""Typed wrappers of `passes.c`. They implement `sparse/passes_reference.py`, and release the GIL."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Launchers of `passes_triton.py`. They implement `collectives/sparse/passes_reference.py`.
+"""Launchers of `passes_triton.py`. They implement `sparse/passes_reference.py`.
 
 All run on the current stream, and none synchronizes with the host. A bucket takes four launches, and the slices of a
 whole model two. Tables are uploaded only when they change.

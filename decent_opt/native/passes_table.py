@@ -1,4 +1,4 @@
-"""The arguments of the passes in `collectives/sparse/passes_reference.py`, and the tables that their kernels read.
+"""The arguments of the passes in `sparse/passes_reference.py`, and the tables that their kernels read.
 
 A table has the addresses of all matrices, so one call of a kernel covers any number of them, whatever their shapes.
 """

@@ -1,4 +1,4 @@
-"""The Triton kernels of `sparse` for replicas. `collectives/sparse/passes_reference.py` defines what they do.
+"""The Triton kernels of `sparse` for replicas. `sparse/passes_reference.py` defines what they do.
 
 `table` has the rows of `Bucket.table` for `count` matrices, followed by the `_Starts` of `passes_gpu.py`. Factors are
 transposed, (rank, length), and padded with zeros to `RANK` rows. Matrices whose rows are aligned to four elements take

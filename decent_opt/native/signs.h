@@ -1,4 +1,4 @@
-/* 1-bit (sign) messages. compression/sign.py defines their format, and buckets/fused_ops.py the operations on them.
+/* 1-bit (sign) messages. compression/sign.py defines their format, and local_steps/cpd/fused_ops.py the operations on them.
 
    signs.c encodes and sums them. Each function reads a vector once. */
 #include "lanes.h"

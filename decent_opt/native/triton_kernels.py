@@ -204,7 +204,7 @@ def pack(segments: tl.tensor, bits: tl.tensor, stride: tl.tensor, codes: tl.tens
 def correct(
     stretches: tl.tensor, pieces: tl.tensor, gamma: tl.tensor, few: tl.tensor, reach: tl.tensor, BLOCK: tl.constexpr
 ) -> None:
-    """Apply x <- x + gamma z like `mix.c`, with the rule for zeros of `buckets/fused_ops.py`. Programs: stretches.
+    """Apply x <- x + gamma z like `mix.c`, with the rule for zeros of `cpd/fused_ops.py`. Programs: stretches.
 
     Operands: x, remainder, copy, z.
     """

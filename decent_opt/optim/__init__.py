@@ -5,6 +5,7 @@
 proximal step to any torch optimizer.
 """
 
+from decent_opt.local_steps.state.replica import WEIGHT_LIKE_STATE
 from decent_opt.optim.cpdsgdm import CPDSGDM
 from decent_opt.optim.decentralized import Decentralized
 from decent_opt.optim.local_adamw import LocalAdamW
@@ -13,7 +14,6 @@ from decent_opt.sparsification.async_isgd import AsynchronousISGD
 from decent_opt.sparsification.iasgd import IASGD
 from decent_opt.sparsification.isaga import ISAGA
 from decent_opt.sparsification.proximal import L1, L2, Box, Regularizer, proximal
-from decent_opt.state.replica import WEIGHT_LIKE_STATE
 
 __all__ = [
     "CPDSGDM",

@@ -19,20 +19,20 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt._patching import replaced
-from decent_opt.collectives.attachment import Attachment, ModuleAdapter
 from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import COMPARE_EVERY, parameters_of
-from decent_opt.state.param_groups import HYPERPARAMETERS
-from decent_opt.state.replica import describe, mixer_of
-from decent_opt.state.sharding import ShardedState, Transports, needs_closure
-from decent_opt.worker.base import Wrapper
-from decent_opt.worker.gradient_exchange import GradientExchange
-from decent_opt.worker.local_step import Closure, Scaling, is_state_probe, scaled_step
-from decent_opt.worker.peer_loss import ElasticGroup
-from decent_opt.worker.replica_sync import ReplicaSync
+from decent_opt.exchange.attachment import Attachment, ModuleAdapter
+from decent_opt.local_steps.local_step import Closure, Scaling, is_state_probe, scaled_step
+from decent_opt.local_steps.peer_loss import ElasticGroup
+from decent_opt.local_steps.state.param_groups import HYPERPARAMETERS
+from decent_opt.local_steps.state.replica import describe, mixer_of
+from decent_opt.local_steps.state.sharding import ShardedState, Transports, needs_closure
+from decent_opt.optim.gradient_exchange import GradientExchange
+from decent_opt.optim.replica_sync import ReplicaSync
+from decent_opt.optim.worker import Wrapper
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.initial_sync import COMPARE_EVERY, parameters_of
 
 # A script's own schedule may keep `warmup_steps` in its groups.
 _KEYS_OF_ROUNDS = {*HYPERPARAMETERS, *HYPERPARAMETERS.values()} - {"warmup_steps"}

@@ -10,24 +10,24 @@ from weakref import ref
 import torch
 import torch.distributed as dist
 
-from decent_opt.collectives.allreduce.blocks import BlockAllReduce
 from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method, with_local_steps
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.state.optimizer_state import apart_from_base
+from decent_opt.local_steps.state.param_groups import ROUND, STEP
+from decent_opt.local_steps.state.saved_method import saved_method
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.optimizer_events import follow_scalers
 from decent_opt.monitoring.process import process
+from decent_opt.optim.allreduce import AllReduceWorker
 from decent_opt.optim.integration import Integration
+from decent_opt.optim.worker import BaseWorker
 from decent_opt.optim.wrapper import OptimizerWrapper
-from decent_opt.state.initial_sync import parameters_of
-from decent_opt.state.optimizer_state import apart_from_base
-from decent_opt.state.param_groups import ROUND, STEP
-from decent_opt.state.saved_method import saved_method
-from decent_opt.worker.allreduce import AllReduceWorker
-from decent_opt.worker.backward_hooks import add_hook, remove_hooks
-from decent_opt.worker.base import BaseWorker
-from decent_opt.worker.worker import Worker
+from decent_opt.replica.backward_hooks import add_hook, remove_hooks
+from decent_opt.replica.initial_sync import parameters_of
+from decent_opt.sparsification.allreduce import BlockAllReduce
 
 
 def initial_config(requested: DecentConfig | ConfigError, optimizer: Any) -> DecentConfig | ConfigError:

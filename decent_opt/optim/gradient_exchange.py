@@ -23,12 +23,12 @@ from torch.utils.weak import TensorWeakRef
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import END_OF_BACKWARD
-from decent_opt.collectives.attachment import Attachment
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.monitoring.optimizer_events import scaled_step
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.worker.backward_hooks import add_hook, after_backward, hook_of, remove_hooks, weak_hook
+from decent_opt.replica.backward_hooks import add_hook, after_backward, hook_of, remove_hooks, weak_hook
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 logger = logging.getLogger(__name__)
 

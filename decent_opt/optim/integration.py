@@ -9,19 +9,19 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
-from decent_opt.collectives.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.communication import DistributedTransport, Hosts, ShardedHosts, Transport, agreement, connect
 from decent_opt.communication.host_transports import connect_hosts
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.allreduce import QuantizedAllReduce, method_fingerprint
+from decent_opt.exchange.attachment import Attachment, ModuleAdapter, attach
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
+from decent_opt.local_steps.state.replica import PIPELINE_HINT
+from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring import Monitor
-from decent_opt.state.initial_sync import parameters_of, replica_fingerprint, take_values_of_rank_0
-from decent_opt.state.replica import PIPELINE_HINT
-from decent_opt.state.sharding import Transports
-from decent_opt.worker.allreduce import AllReduceWorker
-from decent_opt.worker.base import wait_as_long_as
+from decent_opt.optim.allreduce import AllReduceWorker
+from decent_opt.optim.worker import wait_as_long_as
+from decent_opt.replica.initial_sync import parameters_of, replica_fingerprint, take_values_of_rank_0
 
 
 class Integration:

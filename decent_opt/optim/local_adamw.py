@@ -42,8 +42,8 @@ from torch.optim.optimizer import ParamsT
 from decent_opt.compression.base import wide
 from decent_opt.config import DecentConfig, Source, drop_none
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.state.replica import OWN_PREFIX
 from decent_opt.optim.decentralized import Decentralized
-from decent_opt.state.replica import OWN_PREFIX
 
 logger = logging.getLogger(__name__)
 SecondMoment = Literal["trend", "frozen", "refreshed", "local"]

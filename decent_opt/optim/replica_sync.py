@@ -13,14 +13,17 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.communication import Transport
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.local_steps.averages.averaging import distance, restored
+from decent_opt.local_steps.state.replica import mixer_of
+from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring.report import RunReport
-from decent_opt.state.buffer_rules import asked_rule, persistent_buffers
-from decent_opt.state.initial_sync import (
+from decent_opt.replica.buffer_rules import asked_rule, persistent_buffers
+from decent_opt.replica.collectives import average_, broadcast_
+from decent_opt.replica.initial_sync import (
     COMPARE_EVERY,
     broadcast_differing_,
     differing,
@@ -28,9 +31,6 @@ from decent_opt.state.initial_sync import (
     parameters_of,
     shared_parameters,
 )
-from decent_opt.state.replica import mixer_of
-from decent_opt.state.sharding import Transports
-from decent_opt.worker.averaging import distance, restored
 
 logger = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ import torch.distributed as dist
 
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.config import DecentConfig
-from decent_opt.state.sharding import ShardedState
-from decent_opt.worker.local_step import Closure, Scaling
-from decent_opt.worker.peer_loss import ElasticGroup
+from decent_opt.local_steps.local_step import Closure, Scaling
+from decent_opt.local_steps.peer_loss import ElasticGroup
+from decent_opt.local_steps.state.sharding import ShardedState
 
 
 class Wrapper(Protocol):

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import math
 
-from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import interpolated, relative_rate
-from decent_opt.theory.methods import Method
+from decent_opt.planner.job import Job
+from decent_opt.planner.message_sizes import interpolated, relative_rate
+from decent_opt.planner.methods import Method
 
 CPD_STEPS = {  # in fine-tuning, by the learning rate relative to the weights' RMS, and by the number of workers
     0.0002: {2: 1.0, 4: 1.0, 8: 1.0, 16: 1.07},

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass
 
 from decent_opt.communication.transfer_sizes import WINDOW_BYTES, connections
-from decent_opt.theory.job import Job
+from decent_opt.planner.job import Job
 
 # Payload throughput relative to nominal bandwidth. Headers leave 0.956 (1448 of 1514 bytes), and we measured 0.86 to
 # 0.90 for rounds and all-reduces at 100 Mbit/s. NCCL reaches the same on 100 Gbit/s InfiniBand (Oneflow-Inc/DLPerf,

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from decent_opt.theory import memory
-from decent_opt.theory.job import BFLOAT16, Job
+from decent_opt.planner import memory
+from decent_opt.planner.job import BFLOAT16, Job
 
-MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `collectives/sharded/held.py`
+MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `allreduce/sharded/held.py`
 AVERAGE_MESSAGES = 1.5  # bytes per parameter that a compressed average holds at once
-SLAB = 2**28  # bytes that are pinned at once, as in `collectives/sharded/memory.py`
+SLAB = 2**28  # bytes that are pinned at once, as in `collectives/memory.py`
 
 
 class HostUse(NamedTuple):

@@ -6,7 +6,7 @@ If the model is sharded inside a host, each GPU holds only its share of all per-
 from __future__ import annotations
 
 from decent_opt.communication.groups import HOST_CHANNELS, NCCL_CHANNELS
-from decent_opt.theory.job import BFLOAT16, BUCKET, FLOAT32, Job
+from decent_opt.planner.job import BFLOAT16, BUCKET, FLOAT32, Job
 
 MOMENTS = {"adamw": 2, "sgd": 1, "muon": 1}  # optimizer state tensors per parameter; SGD is assumed to use momentum
 LAYERS = 32  # assumed for every model; FSDP2 holds two unsharded layers at a time
@@ -19,8 +19,8 @@ NCCL_BUFFER = 12 * 2**20  # bytes per peer and channel
 STAGING = 0.52e9
 
 # The scratch memory of `cpd` in bytes per element, counted on the emulated GPU. Triton's kernels for signs need less.
-TIMING_SCRATCH, TIMED_ELEMENTS = 32, 2**24  # `cpd_sgdm/codec_time.py`
-AVERAGE_SCRATCH, AVERAGE_BUCKET = 120, 2**24  # `worker/compressed_average.py`, whose bucket has this many bytes
+TIMING_SCRATCH, TIMED_ELEMENTS = 32, 2**24  # `local_steps/cpd/codec_time.py`
+AVERAGE_SCRATCH, AVERAGE_BUCKET = 120, 2**24  # `compressed_average.py`, whose bucket has this many bytes
 
 
 def training(job: Job, sharded: bool, scratch: float = 0.0) -> float:

@@ -6,7 +6,7 @@ If a model is sharded over n hosts, each host sends per optimizer step and train
 
 Replicas send 2 (n - 1) / n gradient bits, to which `sparse` adds the bits of its low-rank factors.
 
-`tests/theory/test_message_sizes.py` compares the formulas with what the collectives send.
+`tests/planner/test_message_sizes.py` compares the formulas with what the collectives send.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import numpy as np
 
 from decent_opt.compression.tiles import TILE, Matrix
 from decent_opt.config.shares import rank_of
-from decent_opt.theory.job import BFLOAT16, Job
-from decent_opt.theory.workload import ModelShape
+from decent_opt.planner.job import BFLOAT16, Job
+from decent_opt.planner.workload import ModelShape
 
 SCALE_BITS = 0.127  # per element of a 256 x 256 tile: 16 bits for each row and each column, and 16 bytes for the seed
 MEAN_ROWS = 1.4  # in hidden sizes: the harmonic mean over the parameters of a layer with a gated MLP of 8/3
 
-# As in `collectives/sparse/`: the flags that travel with a matrix's factors, and its most elements.
+# As in `sparse/`: the flags that travel with a matrix's factors, and its most elements.
 FLAGS = 4
 BAND_ELEMENTS = 2**25
 

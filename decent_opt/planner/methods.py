@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import Literal
 
 from decent_opt.config.shares import MAX_RANK
-from decent_opt.theory.job import Job
+from decent_opt.planner.job import Job
 
 Algorithm = Literal["plain", "allreduce", "cpd", "sparse"]
 

@@ -10,12 +10,12 @@ import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from decent_opt.theory import host_memory, memory, step_time
-from decent_opt.theory.extra_steps import steps_factor
-from decent_opt.theory.hardware import Link, Processor
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Layout, Method, methods
-from decent_opt.theory.whole_job import OutsideSteps, outside_steps
+from decent_opt.planner import host_memory, memory, step_time
+from decent_opt.planner.extra_steps import steps_factor
+from decent_opt.planner.hardware import Link, Processor
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Layout, Method, methods
+from decent_opt.planner.whole_job import OutsideSteps, outside_steps
 
 ERROR = 0.3
 """The relative error of a step time: the largest that was found against emulated hosts and published DDP benchmarks."""

@@ -22,11 +22,11 @@ from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in
 from decent_opt.config import DecentConfig
 from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, most_slices, weight_share_for
 from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
-from decent_opt.theory import host_memory, memory, message_sizes
-from decent_opt.theory.collectives import Group, all_reduce
-from decent_opt.theory.hardware import CPU_COPIES, HEADROOM, Link, Processor
-from decent_opt.theory.job import BFLOAT16, BUCKET, FORWARD, NF4, Job
-from decent_opt.theory.methods import Layout, Method
+from decent_opt.planner import host_memory, memory, message_sizes
+from decent_opt.planner.collectives import Group, all_reduce
+from decent_opt.planner.hardware import CPU_COPIES, HEADROOM, Link, Processor
+from decent_opt.planner.job import BFLOAT16, BUCKET, FORWARD, NF4, Job
+from decent_opt.planner.methods import Layout, Method
 
 # The time to encode, decode and apply one exchange, in float32 copies of the parameters that a device handles. It was
 # measured on a CPU (`benchmarks/codec.py`) and on an H200 (`benchmarks/gpu`), where a copy takes 1.9 ms per billion.

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from decent_opt.theory import memory
-from decent_opt.theory.hardware import Link
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Method
+from decent_opt.planner import memory
+from decent_opt.planner.hardware import Link
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Method
 
-COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `worker/compressed_average.py` on two hosts
+COMPRESSED_AVERAGE_BITS = 4.7  # per parameter, of `local_steps/averages/compressed_average.py` on two hosts
 
 # Round trips in which our control messages are awaited, from `benchmarks/whole_job.py --long-link`. A start connects
 # about four groups between the hosts, and gloo connects their ranks one after the other.

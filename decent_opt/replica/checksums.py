@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from decent_opt.buckets.bucket import flatten
-from decent_opt.buckets.host_copy import HostCopy
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.compression import lossless, lossless_reference
-from decent_opt.state.buffer_rules import is_averageable
+from decent_opt.replica.bucket import flatten
+from decent_opt.replica.buffer_rules import is_averageable
 
 
 class Checksums:

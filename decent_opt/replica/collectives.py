@@ -9,11 +9,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import DistributedTransport, Transport, ring_all_reduce_bytes
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.streamed_mean import streamed_means
 from decent_opt.monitoring.progress import Progress
+from decent_opt.replica.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
 
 
 class Averaged(NamedTuple):

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import flatten
+from decent_opt.replica.bucket import flatten
 
 _LARGEST_WEIGHTS = 1e3  # A tensor with a larger RMS holds a mask or packed codes.
 _OUTLIER = 3

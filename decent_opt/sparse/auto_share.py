@@ -17,13 +17,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.communication import Transport
 from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
 from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, highest_rate, most_slices, weight_share_for
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
+from decent_opt.replica.weight_size import weight_sums
 
 FIRST_STEP = 8
 RATE_GAP = 16

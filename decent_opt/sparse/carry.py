@@ -27,7 +27,7 @@ from itertools import chain, compress
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.collectives.turns import Turn, is_sliced
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix

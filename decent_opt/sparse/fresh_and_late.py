@@ -40,18 +40,18 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.sparse import low_rank
-from decent_opt.collectives.sparse.late_transfers import LateTransfers
-from decent_opt.collectives.sparse.passes import Passes, passes_for
-from decent_opt.collectives.sparse.passes_reference import take_share_
 from decent_opt.collectives.transfers import Steps, together
 from decent_opt.collectives.turns import Turn
 from decent_opt.communication import Transport
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
 from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
+from decent_opt.sparse import low_rank
+from decent_opt.sparse.late_transfers import LateTransfers
+from decent_opt.sparse.passes import Passes, passes_for
+from decent_opt.sparse.passes_reference import take_share_
 
 MAX_ELEMENTS = 2**25  # A larger matrix is cut into bands of rows, which bounds float32 copies and the kernels' indices.
 

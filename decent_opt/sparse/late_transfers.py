@@ -15,10 +15,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.transfers import PeerMessages, Steps, by_peer, places_in
 from decent_opt.communication import DistributedTransport, Traffic, Transport
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.errors import PeerLost
 
 

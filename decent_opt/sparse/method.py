@@ -32,13 +32,6 @@ from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import SPARSE
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.sparse.auto_share import AutoShare
-from decent_opt.collectives.sparse.carry import Carry, Places
-from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
-from decent_opt.collectives.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
-from decent_opt.collectives.sparse.pattern import StepPattern
-from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
-from decent_opt.collectives.sparse.usage import GradientUsage
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
@@ -48,6 +41,13 @@ from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import StepCounter
+from decent_opt.sparse.auto_share import AutoShare
+from decent_opt.sparse.carry import Carry, Places
+from decent_opt.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
+from decent_opt.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
+from decent_opt.sparse.pattern import StepPattern
+from decent_opt.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
+from decent_opt.sparse.usage import GradientUsage
 
 _PATIENCE = 100  # exchanges, which is more than most steps have
 _READ_EVERY = 32  # Regular accumulation waits for the GPU only once in so many steps.

@@ -16,8 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sparse import low_rank
 from decent_opt.native.passes_table import DENSE_SHARE, FLAGS, FULL_SHARE, GRAMS, MAX_RANK, Bucket, Entry, Slice
+from decent_opt.sparse import low_rank
 
 
 class Views(NamedTuple):

@@ -24,19 +24,19 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.allreduce.intra_node import all_gather_, reduce_scatter_
+from decent_opt.collectives.intra_node import all_gather_, reduce_scatter_
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.communication import Traffic, Transport, global_rank
 from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import options_to_save
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.monitoring import RoundRecord
 from decent_opt.sparsification.concatenated import ConcatenatedSampler
 from decent_opt.sparsification.estimators import EstimatorName, Memory, Piece, make_estimator
 from decent_opt.sparsification.exchange import Aggregation, BlockExchange, check_aggregation
 from decent_opt.sparsification.sampler import BlockSampler, Masks, check_masks
-from decent_opt.state.consistency import ask_everyone
 
 logger = logging.getLogger(__name__)
 

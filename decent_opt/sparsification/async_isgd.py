@@ -38,8 +38,8 @@ from torch.optim.optimizer import ParamsT
 from decent_opt._private_api import BLOCKS
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError, PeerLost
+from decent_opt.local_steps.state.replica import describe
 from decent_opt.sparsification import BlockSampler
-from decent_opt.state.replica import describe
 from decent_opt.theory import late_weight
 
 logger = logging.getLogger(__name__)

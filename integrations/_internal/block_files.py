@@ -10,9 +10,9 @@ from pathlib import Path
 import torch
 
 from decent_opt.checkpoint.disks import fetch_matching
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication import control, place
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 
 logger = logging.getLogger(__name__)

@@ -26,11 +26,11 @@ from torch import Tensor
 from torch.utils.module_tracker import ModuleTracker
 
 from decent_opt._debug import debug
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.compression.tiles import Matrix
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import Attachment
 
 Collective = QuantizedReduceScatter | QuantizedAllReduce
 

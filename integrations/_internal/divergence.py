@@ -8,12 +8,12 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.buckets.bucket import flatten
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import Disagreement
-from decent_opt.state.checksums import checksums
-from decent_opt.state.initial_sync import COMPARE_EVERY, differing
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.replica.bucket import flatten
+from decent_opt.replica.checksums import checksums
+from decent_opt.replica.initial_sync import COMPARE_EVERY, differing
 
 
 class DivergenceCheck:

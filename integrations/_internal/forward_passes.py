@@ -11,8 +11,8 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
+from decent_opt.exchange.replacements import Replacements
+from decent_opt.exchange.sharded import ShardedCollectives
 
 
 class _Follower:

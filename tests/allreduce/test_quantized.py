@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from decent_opt import Disagreement
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.compression.tiles import Matrix
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.testing import run_ranks
 from tests.helpers.masks import MASKS, zeros_of
 

@@ -13,9 +13,9 @@ from benchmarks.sft.job import DEFAULT, HOSTS, PLAIN, SLOW_MBIT, Job, measure
 from benchmarks.sft.studies import RESULTS, STUDIES
 from benchmarks.sft.tables import table
 from benchmarks.speed import ROOT
-from decent_opt.theory.job import Job as PlannedJob
-from decent_opt.theory.plan import row_of
-from tests.theory.estimates import ALLREDUCE_SHARDED, FSDP, GPU, HSDP, network
+from decent_opt.planner.job import Job as PlannedJob
+from decent_opt.planner.plan import row_of
+from tests.planner.estimates import ALLREDUCE_SHARDED, FSDP, GPU, HSDP, network
 
 WIDTH = 576
 VOCABULARY = 49152

@@ -13,7 +13,7 @@ import torch.distributed.checkpoint as dcp
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, checkpoint
-from decent_opt.state.param_groups import UNMIXED
+from decent_opt.local_steps.state.param_groups import UNMIXED
 from decent_opt.testing import run_ranks
 
 FIRST_CHANGE = 3

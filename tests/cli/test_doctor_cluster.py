@@ -17,7 +17,7 @@ import torch
 from benchmarks.cluster import Cluster, wait_for, why_not
 from decent_opt.cli import quantities
 from decent_opt.cli.doctor import cluster_checks, host_checks
-from decent_opt.collectives.sharded import memory
+from decent_opt.collectives import memory
 from decent_opt.communication.bandwidth_test import FAST_BITS_PER_GPU, UNCERTAIN_BITS_PER_GPU, Bandwidth
 from decent_opt.testing import RankPool
 

@@ -11,11 +11,11 @@ from unittest import mock
 import pytest
 import torch
 
+from decent_opt.allreduce.sharded.all_gather import CachedAllGather
+from decent_opt.allreduce.sharded.held import HeldSums
+from decent_opt.allreduce.sharded.host import Host
 from decent_opt.cli.doctor import collective_benchmarks, gpu_checks
 from decent_opt.cli.doctor.outcomes import attempt
-from decent_opt.collectives.sharded.all_gather import CachedAllGather
-from decent_opt.collectives.sharded.held import HeldSums
-from decent_opt.collectives.sharded.host import Host
 from decent_opt.testing import RankPool
 
 INSIDE = "collectives: inside a host"
@@ -31,7 +31,7 @@ def check(rank: int, name: str, nodes: str, budget: float = 1e9) -> Result:
     with (
         mock.patch.dict(os.environ, GROUP_RANK=nodes[rank]),
         mock.patch.multiple(collective_benchmarks, LAYER_PARAMETERS=2**18, BUDGET_SECONDS=budget, _REPEATS=1),
-        mock.patch("decent_opt.collectives.sharded.group._groups", {}),  # Earlier tests had other hosts.
+        mock.patch("decent_opt.allreduce.sharded.group._groups", {}),  # Earlier tests had other hosts.
     ):
         return attempt(dict(gpu_checks.all_checks())[name], torch.device("cpu"))
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 from decent_opt.cli import app, quantities
 from decent_opt.cli.plan.options import read_gpu
 from decent_opt.errors import ConfigError
-from decent_opt.theory.workload import GPU_MODELS
+from decent_opt.planner.workload import GPU_MODELS
 
 
 @pytest.mark.parametrize(

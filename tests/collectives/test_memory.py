@@ -5,7 +5,7 @@ from weakref import WeakSet
 import pytest
 import torch
 
-from decent_opt.collectives.sharded import host_claims, memory
+from decent_opt.collectives import host_claims, memory
 from decent_opt.config import DecentConfig
 
 CPU = torch.device("cpu")

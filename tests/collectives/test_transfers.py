@@ -6,14 +6,14 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.allreduce.sharded import messages
+from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.sharded import messages
-from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart
 from decent_opt.collectives.transfers import MAX_COPIED_BYTES, TransferQueue
 from decent_opt.communication import Traffic, connect, transfer_sizes
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.testing import run_ranks
-from tests.collectives.sharded.connected import LAYOUTS, on_hosts
+from tests.allreduce.sharded.connected import LAYOUTS, on_hosts
 from tests.helpers.long_link import link
 
 

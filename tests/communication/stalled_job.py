@@ -10,7 +10,7 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.transport import send_and_receive
 

@@ -14,14 +14,14 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.cluster import Cluster, wait_for, why_not
-from decent_opt.buckets.collectives import average_
 from decent_opt.communication import DistributedTransport, groups, streamed_mean
 from decent_opt.communication.distributed import DistributedPending
 from decent_opt.communication.transfer_sizes import connections
 from decent_opt.errors import PeerLost
+from decent_opt.local_steps.averages import compressed_average
+from decent_opt.local_steps.averages.compressed_average import CompressedAverage, Hinted
+from decent_opt.replica.collectives import average_
 from decent_opt.testing import RankPool
-from decent_opt.worker import compressed_average
-from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -6,7 +6,7 @@ import pytest
 
 from decent_opt._marker import MARKER
 from decent_opt.communication import lost_hosts
-from decent_opt.integrations._internal.launcher.supervisor import report_if_inactive
+from decent_opt.launcher.supervisor import report_if_inactive
 
 LOST = "höst 1 (node 1)"
 

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 from decent_opt import ConfigError, PeerLost
-from decent_opt.buckets.message import HEADER_BYTES, check, seal, stamp
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, connect, ring_all_reduce_bytes
+from decent_opt.local_steps.messages.message import HEADER_BYTES, check, seal, stamp
 from decent_opt.testing import RankFailed, RankPool, run_ranks
 
 

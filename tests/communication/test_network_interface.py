@@ -15,7 +15,7 @@ import torch.distributed as dist
 
 from decent_opt.cli.doctor import host_checks
 from decent_opt.communication import network_interface
-from decent_opt.integrations._internal.launcher import activation, start
+from decent_opt.launcher import activation, start
 
 # Two interfaces of a cluster's host: eth0 leads everywhere, ib0 to 10.1.0.0/16.
 ROUTES = """Iface\tDestination\tGateway\tFlags\tRefCnt\tUse\tMetric\tMask\tMTU\tWindow\tIRTT

@@ -20,7 +20,7 @@ from decent_opt.config.method import SavedMethod, method_to_save, options_to_sav
 from decent_opt.config.method_rules import accepted_options, foreign_options
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.shares import FIXED_SHARES
-from decent_opt.state.saved_method import saved_method
+from decent_opt.local_steps.state.saved_method import saved_method
 from decent_opt.testing import run_ranks
 
 OPTIMIZERS = {

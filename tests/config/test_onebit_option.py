@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError, DecentConfig, Decentralized
+from decent_opt.local_steps.cpd.step_size import GrowthGuard
 from decent_opt.testing import run_ranks
-from decent_opt.theory.step_size import GrowthGuard
 
 OPTIMIZERS: dict[str, Callable[[Any], torch.optim.Optimizer]] = {
     "adamw": torch.optim.AdamW,

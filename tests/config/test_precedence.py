@@ -21,7 +21,7 @@ from decent_opt.config.merge import merge
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.launcher import activation, environment, running_process
+from decent_opt.launcher import activation, environment, running_process
 from decent_opt.monitoring.usage import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.

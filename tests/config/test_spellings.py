@@ -20,7 +20,7 @@ from decent_opt.config.merge import merge
 from decent_opt.config.sources import OFF, VARIABLE
 from decent_opt.config.switches import why_off
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.launcher.environment import portable_layers
+from decent_opt.launcher.environment import portable_layers
 from decent_opt.topology import make_topology
 
 

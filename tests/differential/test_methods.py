@@ -9,7 +9,7 @@ from statistics import mean
 import pytest
 
 from decent_opt import Decentralized, decentralize
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.differential import launch
 from tests.integrations.engine_scripts import TRAINING, WINDOWS, launched, play

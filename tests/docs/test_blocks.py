@@ -41,7 +41,7 @@ ELSEWHERE = {
     'pipeline("text-generation", "runs/sft_': "loads what a training has saved; tests/packaging/test_install.py",
     "from deepspeed import initialize": "tests/integrations/deepspeed/test_docs.py",
     '"steps_per_print"': "tests/integrations/deepspeed/test_docs.py",
-    "decent_opt.enable(": "patches its process for good; tests/integrations/launcher/test_enable.py",
+    "decent_opt.enable(": "patches its process for good; tests/launcher/test_enable.py",
     "ray.init(": "needs Ray; tests/programs/test_ray.py",
     "export_weights(": "needs shards; tests/integrations/fsdp/test_export.py",
     "import horovod.torch": "needs Horovod; tests/horovod",

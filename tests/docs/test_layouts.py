@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from decent_opt.theory import host_memory, memory
-from decent_opt.theory.job import Job
+from decent_opt.planner import host_memory, memory
+from decent_opt.planner.job import Job
 from tests.integrations.hugging_face.environment import section
 
 

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 import torch
 
-from decent_opt.collectives.sharded.loaded import drop_loaded_shards, fill_cache, keep_shards
-from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.exchange.loaded import drop_loaded_shards, fill_cache, keep_shards
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.config import DecentConfig
 
 NUMEL = 2**18

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from decent_opt import ConfigError, Decentralized
-from decent_opt.buckets.message import HEADER_BYTES
+from decent_opt.local_steps.messages.message import HEADER_BYTES
 from decent_opt.testing import RankPool, run_ranks
 
 NORMAL: dict[str, Any] = {"algorithm": "pd", "period": 4, "topology": "ring"}

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW, NotFinite
-from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip
-from decent_opt.buckets.collectives import average_
 from decent_opt.communication import connect
+from decent_opt.local_steps.pd.gossip import OverlappedGossip, PeriodicGossip
+from decent_opt.replica.collectives import average_
 from decent_opt.testing import RankFailed, RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once

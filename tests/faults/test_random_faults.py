@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, LocalAdamW
-from decent_opt.algorithms.pd_sgdm import bucket_exchange
-from decent_opt.buckets import collectives
+from decent_opt.local_steps.pd import bucket_exchange
+from decent_opt.replica import collectives
 from decent_opt.testing import RankFailed, run_ranks, seeded
 from tests.helpers.combinations import quick
 

@@ -18,9 +18,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
 from decent_opt._patching import revert_patches
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.integrations._internal.launcher import fast_network
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.launcher import fast_network
+from decent_opt.launcher.install import apply_patches
 from decent_opt.native import gpu
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.backends import run_in_new_world

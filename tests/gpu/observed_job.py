@@ -19,7 +19,7 @@ from emulated_gpu.activation import is_active
 from torch.distributed.tensor import DTensor
 from transformers import Trainer, modeling_utils
 
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.hugging_face import fsdp_loading
 from tests.recipes.small_jobs import LAYERS, MLP_SHAPE
 

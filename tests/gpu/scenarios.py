@@ -14,13 +14,13 @@ from torch.distributed.fsdp import FullyShardedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt import Decentralized
-from decent_opt.buckets.host_copy import HostCopy, to_device, wait_for_copies
 from decent_opt.communication import connect
 from decent_opt.communication.background import Background
+from decent_opt.communication.host_copy import HostCopy, to_device, wait_for_copies
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
-from decent_opt.state.next_pass import NextPass, next_pass_of
-from decent_opt.worker import host_gradients
+from decent_opt.local_steps import host_gradients
+from decent_opt.local_steps.state.next_pass import NextPass, next_pass_of
 from tests.gpu.frameworks import batches, ddp, flat, fsdp2, launched, network, train, zero
 from tests.helpers.long_link import link
 
@@ -170,11 +170,11 @@ def host_sums_of_two_streams(recomputes=False):
 
 
 SCENARIOS = {
-    "decent_opt/collectives/sharded/cache.py": [sharded_zero3],
-    "decent_opt/buckets/host_copy.py": [onebit, copies_of_dropped_tensors],
+    "decent_opt/allreduce/sharded/cache.py": [sharded_zero3],
+    "decent_opt/communication/host_copy.py": [onebit, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],
-    "decent_opt/worker/host_gradients.py": [host_sums_of_two_streams, partial(host_sums_of_two_streams, True)],
+    "decent_opt/local_steps/host_gradients.py": [host_sums_of_two_streams, partial(host_sums_of_two_streams, True)],
     "integrations/_internal/ddp/hook_state.py": [compressed_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],
     "integrations/_internal/deepspeed/sharded/stage3_gradients.py": [zero3_on_a_long_link],

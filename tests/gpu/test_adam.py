@@ -7,7 +7,7 @@ import torch
 from emulated_gpu.checks import counted
 from torch import Tensor, nn
 
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
+from decent_opt.local_steps.adam.local_correction import correct_second_moment_, note_before_step
 
 pytestmark = pytest.mark.gpu
 

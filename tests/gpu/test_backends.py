@@ -14,7 +14,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt import Decentralized, PeerLost, checkpoint
-from decent_opt.collectives.sharded.group import shard_group
+from decent_opt.allreduce.sharded.group import shard_group
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.config import DecentConfig

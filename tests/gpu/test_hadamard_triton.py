@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.allreduce import intra_node
+from decent_opt.collectives import intra_node
 from decent_opt.compression import hadamard
 from decent_opt.compression.hadamard import BITS, MessageLayout
 from decent_opt.compression.hadamard_reference import LEVELS

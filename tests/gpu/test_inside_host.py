@@ -13,11 +13,11 @@ import torch.distributed as dist
 from emulated_gpu.nccl import Communicator
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.collectives.sharded import host, messages
+from decent_opt.allreduce.sharded import host, messages
 from decent_opt.communication import side_stream
 from decent_opt.communication.groups import HOST_CHANNELS
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.worker import host_gradients
+from decent_opt.local_steps import host_gradients
 from tests.gpu.frameworks import (
     batches,
     flat,

@@ -14,9 +14,9 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map_only
 
 from decent_opt import Decentralized
-from decent_opt.buckets.bucket import not_finite
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.compression import names
+from decent_opt.replica.bucket import not_finite
 from decent_opt.testing import RankPool, run_ranks
 from tests.gpu.local_training import STEPS, TOLERANCE, let_device_finish, poison_rank_1, train
 from tests.helpers.combinations import quick

@@ -7,8 +7,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
+from decent_opt.exchange.attachment import attachment_of
 from tests.gpu.frameworks import on_hosts
 from tests.integrations.engines import flat, launcher
 

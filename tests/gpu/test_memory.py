@@ -4,10 +4,10 @@ from unittest import mock
 
 import pytest
 
-from decent_opt.theory import memory
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.plan import memory_per_gpu, memory_per_host
+from decent_opt.planner import memory
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Layout, Method
+from decent_opt.planner.plan import memory_per_gpu, memory_per_host
 from tests.helpers.differential import launch
 
 pytestmark = pytest.mark.emulated

@@ -10,8 +10,8 @@ import torch
 import torch.distributed as dist
 from emulated_gpu.nccl import Communicator
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.integrations._internal.launcher import fast_network
+from decent_opt.exchange.attachment import attachment_of
+from decent_opt.launcher import fast_network
 from tests.gpu.frameworks import on_hosts
 from tests.integrations.engine_scripts import (
     TRAINING,

@@ -13,11 +13,11 @@ from emulated_gpu.kernels import triton
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt import QuantizedState, decentralize, quantized_hook
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.compression import hadamard
 from decent_opt.compression.tiles import Matrix, tiles_of
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.native import gpu, hadamard_gpu
 from tests.gpu.frameworks import HostRunsAhead, ddp, fsdp2, launched, network, on_hosts, relative_error
 from tests.helpers.combinations import each_once, quick

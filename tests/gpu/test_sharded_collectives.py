@@ -10,11 +10,11 @@ import torch.distributed as dist
 from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
+from decent_opt.allreduce.sharded import planned_updates
+from decent_opt.allreduce.sharded.packed_copies import PackedCopies
+from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.sharded import planned_updates
-from decent_opt.collectives.sharded.memory import MemoryPool
-from decent_opt.collectives.sharded.packed_copies import PackedCopies
-from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
 from tests.gpu.frameworks import fsdp1, fsdp2, launched, on_hosts, relative_error, zero
 from tests.helpers.combinations import quick

@@ -10,10 +10,10 @@ import pytest
 from emulated_gpu.checks import counted
 
 from benchmarks.gpu.sharded import ShardedRank
-from decent_opt.collectives.sharded import fast_path
+from decent_opt.allreduce.sharded import fast_path
 from decent_opt.communication import DistributedTransport
-from decent_opt.theory import host_memory
-from decent_opt.theory.job import Job
+from decent_opt.planner import host_memory
+from decent_opt.planner.job import Job
 from tests.gpu.backends import own_ranks as own_ranks
 from tests.gpu.backends import run_with as run_with
 

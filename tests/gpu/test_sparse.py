@@ -14,10 +14,10 @@ from torch.distributed import fsdp
 from torch.distributed.fsdp.sharded_grad_scaler import ShardedGradScaler
 from torch.distributed.fsdp.wrap import ModuleWrapPolicy
 
-from decent_opt.collectives.sparse.auto_share import AutoShare
-from decent_opt.collectives.sparse.carry import Carry
-from decent_opt.collectives.sparse.late_transfers import LateTransfers
-from decent_opt.collectives.sparse.usage import GradientUsage
+from decent_opt.sparse.auto_share import AutoShare
+from decent_opt.sparse.carry import Carry
+from decent_opt.sparse.late_transfers import LateTransfers
+from decent_opt.sparse.usage import GradientUsage
 from decent_opt.testing import _clear_dtensor_cache
 from tests.gpu.frameworks import flat, launched, on_hosts
 from tests.helpers.slow_link import link

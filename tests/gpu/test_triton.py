@@ -12,13 +12,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.buckets import fused_ops
-from decent_opt.buckets.bucket import Bucket
-from decent_opt.buckets.fused_ops import TritonOps, TritonSignOps, moves_, values_of
-from decent_opt.buckets.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.compression import PHILOX, Int2, Int4, Int8, Key, Layout, Sign, chunks, fused, philox, row_of
 from decent_opt.compression.fused import Kernels
+from decent_opt.local_steps.cpd import fused_ops
+from decent_opt.local_steps.cpd.fused_ops import TritonOps, TritonSignOps, moves_, values_of
+from decent_opt.local_steps.messages.message import HEADER_BYTES, is_empty, payload, stamp
 from decent_opt.native import gpu
+from decent_opt.replica.bucket import Bucket
 from tests.gpu.real_kernels import DEVICE
 from tests.gpu.real_kernels import real_kernels as real_kernels
 from tests.helpers.combinations import quick

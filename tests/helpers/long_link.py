@@ -3,9 +3,9 @@
 from contextlib import contextmanager
 from unittest import mock
 
-from decent_opt.collectives.allreduce import quantized
-from decent_opt.collectives.sharded import reduce_scatter
+from decent_opt.allreduce.sharded import reduce_scatter
 from decent_opt.communication import transfer_sizes
+from decent_opt.exchange import allreduce as quantized
 
 
 @contextmanager

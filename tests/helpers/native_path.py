@@ -3,7 +3,7 @@
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
-from decent_opt.collectives.sharded.host import Host
+from decent_opt.allreduce.sharded.host import Host
 from decent_opt.communication import DistributedTransport
 
 

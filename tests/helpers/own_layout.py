@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.launcher.install import apply_patches
 
 
 @contextmanager

@@ -27,7 +27,7 @@ COMMON = [
     "torch.distributed.checkpoint.state_dict",
     "torch.distributed.fsdp",
     "torch.distributed.tensor.debug",
-    "decent_opt.collectives.sharded.collectives",
+    "decent_opt.exchange.sharded",
     "decent_opt.checkpoint",
     "decent_opt.optim",
 ]

@@ -19,7 +19,7 @@ from decent_opt import CPDSGDM, PDSGDM, ConfigError, Decentralized
 from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.integrations import horovod
 from decent_opt.integrations.horovod import HorovodTransport, decentralize
-from decent_opt.state.period_fit import Fit, fit_in_force
+from decent_opt.local_steps.state.period_fit import Fit, fit_in_force
 from decent_opt.testing import run_ranks
 from tests.helpers.ports import reserve_port
 from tests.horovod.gossip_checks import Worlds, check_cpd_matches_reference, check_pd_matches_reference

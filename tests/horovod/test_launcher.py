@@ -24,10 +24,10 @@ import horovod.torch as hvd
 from decent_opt import ConfigError, PeerLost, enable
 from decent_opt._marker import MARKER
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.launcher.decision import current_job
-from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
-from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.horovod import decentralize, gather_compressed, quantize_gradients
+from decent_opt.launcher.decision import current_job
+from decent_opt.launcher.environment import BOOTSTRAP
+from decent_opt.launcher.install import apply_patches
 from decent_opt.monitoring import activity, report
 from decent_opt.monitoring.process import process
 from tests.helpers.reports import fresh_reports

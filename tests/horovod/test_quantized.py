@@ -15,10 +15,10 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import ConfigError
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.collectives.meter import Meter
 from decent_opt.communication import survey, transfer_sizes
 from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations.horovod import quantize_gradients
 from decent_opt.testing import seeded
 from tests.horovod.pool import HorovodPool

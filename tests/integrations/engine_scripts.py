@@ -6,9 +6,9 @@ from unittest import mock
 
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded import fast_path
+from decent_opt.allreduce.sharded import fast_path
 from decent_opt.communication import DistributedTransport
+from decent_opt.exchange.attachment import attachment_of
 from tests.integrations.engines import launcher
 
 # A letter is a micro-batch: "m" in the middle of a step, "l" the last one, and "s" a last one that skips a layer.

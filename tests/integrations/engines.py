@@ -20,16 +20,16 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
 from decent_opt._patching import revert_patches
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import attach
 from decent_opt.config.merge import merge
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import attach
 from decent_opt.integrations._internal.ddp.script_hooks import install_hook
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter
 from decent_opt.integrations._internal.fsdp.allreduce import quantize_all_reduce
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
-from decent_opt.integrations._internal.launcher.install import apply_patches, is_installed
-from decent_opt.integrations._internal.launcher.messages import announce
 from decent_opt.integrations.ddp_quantized import QuantizedState
+from decent_opt.launcher.install import apply_patches, is_installed
+from decent_opt.launcher.messages import announce
 from tests.helpers.megatron_import import import_megatron
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed

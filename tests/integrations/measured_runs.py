@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from decent_opt.communication import bandwidth_test
-from decent_opt.integrations._internal.launcher import comparison, fast_network
+from decent_opt.launcher import comparison, fast_network
 from tests.integrations.engine_scripts import launched
 
 # Steps 3 and 4 are timed, 7 to 10 are plain, and 8 and 9 are timed.

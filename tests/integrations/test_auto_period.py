@@ -13,10 +13,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import decentralize
-from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import GossipState, gossip_hook, host_groups
-from decent_opt.state.period_fit import fit_in_force
+from decent_opt.local_steps.cpd.algorithm import CPDSGDMAlgorithm
+from decent_opt.local_steps.state.period_fit import fit_in_force
 from decent_opt.testing import seeded
 from tests.helpers.combinations import quick
 

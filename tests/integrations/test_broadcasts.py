@@ -9,7 +9,7 @@ import torch
 
 from decent_opt import PDSGDM
 from decent_opt.integrations._internal.broadcasts import differing_tensors
-from decent_opt.worker import averaging
+from decent_opt.local_steps.averages import averaging
 
 pytestmark = pytest.mark.timeout(120)
 

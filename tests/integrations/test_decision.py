@@ -15,12 +15,12 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import votes
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import resolve_method
 from decent_opt.config.switches import Switch
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.hugging_face import checks
 from decent_opt.testing import RankPool

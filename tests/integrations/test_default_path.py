@@ -10,8 +10,8 @@ import pytest
 import torch
 import transformers
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import DistributedTransport
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import TRAINING, launched, play, sent_messages
@@ -19,7 +19,7 @@ from tests.integrations.engines import Ddp, Fsdp1, Fsdp2, Megatron, Model, Zero,
 from tests.integrations.hugging_face.environment import launched as accelerate_environment
 from tests.integrations.hugging_face.small_trainer import Texts, gpt2
 
-LOCAL_STEPS = ("decent_opt.algorithms", "decent_opt.optim", "decent_opt.worker")
+LOCAL_STEPS = ("decent_opt.local_steps", "decent_opt.optim")
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from torch import nn
 from torch.distributed import fsdp
 from torch.utils.checkpoint import checkpoint
 
-from decent_opt.collectives.sharded import fast_path, messages
+from decent_opt.allreduce.sharded import fast_path, messages
 from decent_opt.collectives.transfers import TransferQueue
 from decent_opt.errors import DecentError
 from decent_opt.testing import RankPool

@@ -12,15 +12,15 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded.memory import pools
+from decent_opt.collectives.memory import pools
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.helpers.reports import messages
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
 from tests.integrations.engines import DRIVERS, LR, Megatron, Toy, Zero, launcher
-from tests.integrations.launcher.commands import RUN_LINE
+from tests.launcher.commands import RUN_LINE
 
 
 @pytest.fixture(scope="module")

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from decent_opt.collectives.replacements import Replacements
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 
 

@@ -8,8 +8,8 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.errors import Disagreement
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.long_link import link
 from tests.integrations.engines import LR, Megatron, launcher, own_part

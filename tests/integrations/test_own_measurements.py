@@ -12,11 +12,11 @@ import torch.distributed as dist
 import transformers
 from torch import nn
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import bandwidth_test
 from decent_opt.config.merge import merge
 from decent_opt.config.method import resolve_method
-from decent_opt.integrations._internal.launcher import comparison, decision
+from decent_opt.exchange.attachment import attachment_of
+from decent_opt.launcher import comparison, decision
 from decent_opt.monitoring.measurement import Measurement
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick

@@ -14,9 +14,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.checkpoint import Checkpoints
 from decent_opt.integrations._internal.hugging_face.resume_check import agree_before_loading, agree_on_resume
 from decent_opt.testing import run_ranks

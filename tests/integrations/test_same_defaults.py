@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from decent_opt._patching import revert_patches
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed import global_settings
 from tests.helpers.combinations import quick
 from tests.helpers.own_layout import launcher

@@ -1,11 +1,11 @@
 """The adapter of `toy_engine.py`, and an example for the adapters of real engines. To add one:
 
-1. Subclass `EngineAdapter` (`collectives/attachment.py`). An instance serves one attachment. `layout` names the model's
+1. Subclass `EngineAdapter` (`exchange/attachment.py`). An instance serves one attachment. `layout` names the model's
    shard groups and replicas, and `info` describes the engine to the run report.
 2. In `install`, replace the engine's collectives through `attachment.replacements`, so that pausing and closing undo
    them. `attachment.sharded.over(group)` returns a group's all-gather and reduce-scatter, or None if it is inside one
    host, and `attachment.allreduce` averages over the replicas. Describe each gradient buffer once, as a `BufferLayout`
-   (`collectives/sharded/layout.py`).
+   (`allreduce/sharded/layout.py`).
 3. In `follow_exchanges`, make the engine call `begin_exchange` and `end_exchange`. Report the passes with
    `follow_forward_passes` (`integrations/_internal/forward_passes.py`) and the attachment's `begin_backward` and
    `end_backward`, and call `end_step` after a step's last collective. All-gathers outside a reported pass are correct,
@@ -26,8 +26,8 @@ from itertools import accumulate
 
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import EngineAdapter, Layout
-from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart
+from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart
+from decent_opt.exchange.attachment import EngineAdapter, Layout
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.monitoring.engine_info import EngineInfo
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 import torch
 
-from decent_opt.algorithms.base import Algorithm
 from decent_opt.islands import partitions
 from decent_opt.islands.island import Island
 from decent_opt.islands.training import IslandTraining
 from decent_opt.islands.transport import IslandTransport
 from decent_opt.islands.views import View
-from decent_opt.state.param_groups import ROUND, STEP
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.state.param_groups import ROUND, STEP
 from tests.islands.training import ONEBIT, PD, Worker, die, end, free_address, island_of, members, wait_until
 
 OPTIONS: list[dict[str, Any]] = [PD, ONEBIT, {**PD, "period": 4, "overlap_steps": 1}]

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from tests.helpers.ports import reserve_port
 
-ROOT = Path(__file__).parents[3]
-ACCELERATE = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "accelerate_variants.py")
+ROOT = Path(__file__).parents[2]
+ACCELERATE = str(ROOT / "tests" / "launcher" / "scripts" / "accelerate_variants.py")
 RUN_LINE = re.compile(r"\n  .* on \d+ hosts?\b.*; ")  # The report prints it in the first step.
 BANNER = "2 ranks average their gradients with the {}-bit all-reduce"
 

@@ -4,7 +4,7 @@ from unittest import mock
 
 import torch.distributed as dist
 
-from decent_opt.integrations._internal.launcher import process_group
+from decent_opt.launcher import process_group
 
 
 def check_as_rank_0_of_2(store: dist.Store, backend: str) -> None:

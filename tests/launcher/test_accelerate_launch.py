@@ -13,11 +13,11 @@ import pytest
 from decent_opt.config.merge import merge
 from decent_opt.config.switches import Switch, why_off
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
-from decent_opt.integrations._internal.launcher import activation
-from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
-from decent_opt.integrations._internal.launcher.environment import export_options
+from decent_opt.launcher import activation
+from decent_opt.launcher.accelerate_launch import load_for_launch
+from decent_opt.launcher.environment import export_options
 from tests.helpers.ports import reserve_port
-from tests.integrations.launcher.commands import ACCELERATE, check_active, launch
+from tests.launcher.commands import ACCELERATE, check_active, launch
 
 pytest.importorskip("accelerate")
 

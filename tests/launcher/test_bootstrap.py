@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from decent_opt._marker import MARKER
-from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
+from decent_opt.launcher.environment import BOOTSTRAP
 
-ACTIVATION = "decent_opt/integrations/_internal/launcher/activation.py"
+ACTIVATION = "decent_opt/launcher/activation.py"
 STAND_INS = {
     "torch/__init__.py": "import torch.nn\nprint('torch')",
     "torch/nn.py": "",

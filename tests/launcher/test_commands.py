@@ -15,14 +15,14 @@ from typer.testing import CliRunner
 from decent_opt import Disagreement, __version__
 from decent_opt._marker import MARKER
 from decent_opt.cli import app
-from decent_opt.integrations._internal.launcher import supervisor
+from decent_opt.launcher import supervisor
 from decent_opt.run import read_arguments
 from tests.helpers.ports import reserve_port
 from tests.helpers.reports import forget_reports
-from tests.integrations.launcher.commands import ACCELERATE, ROOT, check_active, launch
-from tests.integrations.launcher.handshake import check_as_rank_0_of_2
+from tests.launcher.commands import ACCELERATE, ROOT, check_active, launch
+from tests.launcher.handshake import check_as_rank_0_of_2
 
-DDP = str(ROOT / "tests" / "integrations" / "launcher" / "scripts" / "ddp_variants.py")
+DDP = str(ROOT / "tests" / "launcher" / "scripts" / "ddp_variants.py")
 TORCHRUN = ["torchrun", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"]
 
 # Runs DeepSpeed's remote command twice on this machine, with an empty environment as after ssh.

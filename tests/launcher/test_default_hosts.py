@@ -15,10 +15,10 @@ from torch.optim import AdamW
 from torch.testing import assert_close
 
 from decent_opt._patching import revert_patches
-from decent_opt.integrations._internal.launcher.install import apply_patches
 from decent_opt.integrations.ddp import decentralize, host_groups
+from decent_opt.launcher.install import apply_patches
 from tests.helpers.combinations import quick
-from tests.integrations.launcher.wide_network import loss_of, network
+from tests.launcher.wide_network import loss_of, network
 
 pytestmark = pytest.mark.timeout(300)
 CPD = {"algorithm": "cpd", "period": 8}

@@ -25,13 +25,13 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 
 from decent_opt import ConfigError, DecentConfig, Disagreement, decentralize, enable
 from decent_opt.config.merge import merge
-from decent_opt.integrations._internal.launcher import process_group
-from decent_opt.integrations._internal.launcher.install import is_installed
+from decent_opt.launcher import process_group
+from decent_opt.launcher.install import is_installed
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
 from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
-from tests.integrations.launcher.commands import RUN_LINE
+from tests.launcher.commands import RUN_LINE
 from tests.recipes.launching import run
 
 NOTEBOOK = str(Path(__file__).parent / "scripts" / "notebook.py")

@@ -15,10 +15,10 @@ from decent_opt import Disagreement, __version__, run
 from decent_opt._marker import MARKER
 from decent_opt.cli import app
 from decent_opt.config.switches import Switch, why_off
-from decent_opt.integrations._internal.launcher import activation
-from decent_opt.integrations._internal.launcher.environment import Flags
+from decent_opt.launcher import activation
+from decent_opt.launcher.environment import Flags
 from tests.helpers.reports import forget_reports
-from tests.integrations.launcher.handshake import check_as_rank_0_of_2
+from tests.launcher.handshake import check_as_rank_0_of_2
 
 
 @pytest.fixture(autouse=True)

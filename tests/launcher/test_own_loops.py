@@ -22,13 +22,13 @@ import torch.distributed as dist
 from decent_opt import run
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
+from decent_opt.launcher.accelerate_launch import load_for_launch
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import fresh_reports
 from tests.integrations.deepspeed import small_deepspeed
 from tests.integrations.hugging_face.environment import launched
-from tests.integrations.launcher.commands import ROOT, launch
+from tests.launcher.commands import ROOT, launch
 
 SCRIPT = str(Path(__file__).parent / "scripts" / "own_loop.py")
 ERROR = re.compile(

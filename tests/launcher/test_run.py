@@ -19,14 +19,14 @@ import torch.distributed as dist
 
 from decent_opt.config import VARIABLE
 from decent_opt.config.merge import merge
-from decent_opt.integrations._internal.launcher.messages import describe_method
 from decent_opt.integrations._internal.launcher_state import script as launcher_state
+from decent_opt.launcher.messages import describe_method
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import forget_reports, messages
 from tests.integrations.hugging_face.environment import launched
-from tests.integrations.launcher.commands import RUN_LINE
+from tests.launcher.commands import RUN_LINE
 from tests.recipes.toys import texts, write_csv, write_encoder, write_language_model, write_text
 
 SCRIPTS = Path(__file__).with_name("scripts")

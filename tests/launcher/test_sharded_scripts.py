@@ -21,11 +21,11 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from decent_opt import ConfigError
 from decent_opt._patching import after_import
 from decent_opt.errors import Disagreement
-from decent_opt.integrations._internal.launcher.deepspeed_scripts import patch_deepspeed
-from decent_opt.integrations._internal.launcher.fsdp_scripts import patch_fully_shard
 from decent_opt.integrations.deepspeed import initialize
 from decent_opt.integrations.fsdp import decentralize
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
+from decent_opt.launcher.deepspeed_scripts import patch_deepspeed
+from decent_opt.launcher.fsdp_scripts import patch_fully_shard
 from decent_opt.testing import RankPool
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.training import Model, train, two_hosts, unchanged_settings

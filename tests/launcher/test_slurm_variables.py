@@ -13,8 +13,8 @@ import torch.distributed as dist
 
 from decent_opt import _patching
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher import slurm
-from decent_opt.integrations._internal.launcher.slurm import variables_of_torchrun
+from decent_opt.launcher import slurm
+from decent_opt.launcher.slurm import variables_of_torchrun
 from decent_opt.monitoring.activity import ENABLED
 from decent_opt.recipes.support.workers import device_of
 

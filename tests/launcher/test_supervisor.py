@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from decent_opt._marker import MARKER
-from decent_opt.integrations._internal.launcher import supervisor
-from decent_opt.integrations._internal.launcher.environment import BOOTSTRAP
+from decent_opt.launcher import supervisor
+from decent_opt.launcher.environment import BOOTSTRAP
 
 pytestmark = pytest.mark.timeout(60)
 

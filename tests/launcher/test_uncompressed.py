@@ -19,8 +19,8 @@ import torch.distributed as dist
 from decent_opt import _private_api, run
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
-from decent_opt.integrations._internal.launcher import accelerators, process_group, trainers
 from decent_opt.integrations._internal.launcher_state import script as launcher_state
+from decent_opt.launcher import accelerators, process_group, trainers
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import fresh_reports

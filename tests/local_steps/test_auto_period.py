@@ -15,23 +15,23 @@ import torch
 from torch import nn
 
 from decent_opt import ConfigError, DecentConfig, Decentralized, LocalAdamW
-from decent_opt.algorithms.cpd_sgdm import codec_time
-from decent_opt.algorithms.cpd_sgdm.algorithm import CPDSGDMAlgorithm
 from decent_opt.communication import link_probe
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.compression import make_compressor
+from decent_opt.local_steps import auto_period
+from decent_opt.local_steps.auto_period import GAP, Times, fit_period
+from decent_opt.local_steps.cpd import codec_time
+from decent_opt.local_steps.cpd.algorithm import CPDSGDMAlgorithm
+from decent_opt.local_steps.description import message_bytes
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
+from decent_opt.local_steps.state.param_groups import METHOD
+from decent_opt.local_steps.state.period_fit import Fit, write_fit
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.report import RunReport
 from decent_opt.simulation.quadratic import noisy_quadratics
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
-from decent_opt.state.param_groups import METHOD
-from decent_opt.state.period_fit import Fit, write_fit
 from decent_opt.testing import run_ranks
 from decent_opt.topology import make_topology
-from decent_opt.worker import auto_period
-from decent_opt.worker.auto_period import GAP, Times, fit_period
-from decent_opt.worker.description import message_bytes
-from decent_opt.worker.worker import Worker
 from tests.helpers.rates import RecordingAdamW
 from tests.reference.compressed import CompressedSimulator
 from tests.reference.rules import SGDM

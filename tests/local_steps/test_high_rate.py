@@ -21,8 +21,8 @@ from torch.optim.lr_scheduler import LambdaLR
 from decent_opt import Decentralized, decentralize
 from decent_opt.communication import connect
 from decent_opt.integrations.ddp import GossipState, gossip_hook, host_groups
+from decent_opt.local_steps.state.param_groups import set_observed
 from decent_opt.monitoring.report import RunReport
-from decent_opt.state.param_groups import set_observed
 from decent_opt.testing import RankPool, run_ranks, seeded
 
 WIDTH = 128  # The weights have an RMS of 0.05, so the limit is a rate of 1.5e-4.

@@ -13,7 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 from decent_opt.communication.host_transports import GradientTransport
 from decent_opt.integrations.ddp import decentralize
-from decent_opt.worker import host_gradients
+from decent_opt.local_steps import host_gradients
 
 pytestmark = pytest.mark.timeout(120)
 STEPS = 3

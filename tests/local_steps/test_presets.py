@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.state.param_groups import METHOD
+from decent_opt.local_steps.state.param_groups import METHOD
 from decent_opt.testing import run_ranks
 from tests.helpers.training import model_of, train
 

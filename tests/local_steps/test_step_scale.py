@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import Decentralized
-from decent_opt.buckets.weight_size import weight_sums
 from decent_opt.integrations.ddp import GossipState
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.cpd.step_size import BLOCK
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica.weight_size import weight_sums
 from decent_opt.testing import RankPool, run_ranks
-from decent_opt.theory.step_size import BLOCK
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once
 from tests.helpers.rates import RecordingAdamW

@@ -7,18 +7,18 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.state import ExchangeState
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.communication import connect
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
+from decent_opt.local_steps.averages.compressed_average import CompressedAverage, Hinted
 from decent_opt.monitoring import progress
 from decent_opt.monitoring.progress import Progress
 from decent_opt.monitoring.wording import format_bytes
+from decent_opt.replica.collectives import average_, broadcast_
 from decent_opt.testing import run_ranks
-from decent_opt.worker.compressed_average import CompressedAverage, Hinted
-from tests.collectives.sharded.passes import NUMEL, Layers
+from tests.allreduce.sharded.passes import NUMEL, Layers
 from tests.helpers.reports import fresh_reports
 from tests.monitoring.simulated import lines
 

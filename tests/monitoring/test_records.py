@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from decent_opt import PDSGDM, JsonLines, RoundRecord
-from decent_opt.buckets.message import HEADER_BYTES
+from decent_opt.local_steps.messages.message import HEADER_BYTES
 from decent_opt.testing import RankPool
 
 

@@ -25,6 +25,7 @@ from decent_opt import DecentConfig, Decentralized
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
+from decent_opt.local_steps.averages.averaging import averaged_moments
 from decent_opt.monitoring import announcements, optimizer_steps, report
 from decent_opt.monitoring.advice import advice_for_run
 from decent_opt.monitoring.costs import Costs
@@ -34,7 +35,6 @@ from decent_opt.monitoring.pace import HostTime
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.usage import Usage
 from decent_opt.testing import RankPool, run_ranks
-from decent_opt.worker.averaging import averaged_moments
 from tests.helpers.reports import fresh_reports, messages
 from tests.monitoring.simulated import ALLREDUCE, NETWORK, ONEBIT, Simulated, lines
 

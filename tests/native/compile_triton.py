@@ -22,11 +22,11 @@ import triton
 from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
-from decent_opt.buckets import fused_ops
-from decent_opt.collectives.sparse import passes
 from decent_opt.compression import Int2, Int4, Int8, Sign, philox, public_copy
 from decent_opt.compression.hadamard_reference import LEVELS
+from decent_opt.local_steps.cpd import fused_ops
 from decent_opt.native import hadamard_gpu, lossless_gpu
+from decent_opt.sparse import passes
 
 SELF_TESTS = {"sign": (Sign, fused_ops), "int": (philox, Int8, Int4, Int2)}
 

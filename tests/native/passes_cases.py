@@ -6,8 +6,8 @@ import math
 
 import torch
 
-from decent_opt.collectives.sparse import passes_reference
 from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
+from decent_opt.sparse import passes_reference
 
 CPU = torch.device("cpu")
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError, DecentError
-from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.compression import make_compressor
+from decent_opt.local_steps.cpd.bucket import Mixable, cut
 from decent_opt.native import cpu
 
 x, short = torch.ones(100), torch.ones(60)

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket
-from decent_opt.buckets.fused_ops import CpuSignOps, mix_but_zeros_
 from decent_opt.compression import Layout, Sign
+from decent_opt.local_steps.cpd.fused_ops import CpuSignOps, mix_but_zeros_
 from decent_opt.native import build, cpu
+from decent_opt.replica.bucket import Bucket
 from tests.helpers.portable_kernels import portable_library
 
 pytestmark = pytest.mark.skipif(not cpu.available(), reason="no compiled code on this machine")

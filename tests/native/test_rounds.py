@@ -11,12 +11,12 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.pd_sgdm.gossip import OverlappedGossip, PeriodicGossip
-from decent_opt.buckets.compressed import Mixable, cut
-from decent_opt.buckets.message import payload
 from decent_opt.communication import connect
 from decent_opt.compression import make_compressor
+from decent_opt.local_steps.cpd.bucket import Mixable, cut
+from decent_opt.local_steps.cpd.gossip import CompressedGossip
+from decent_opt.local_steps.messages.message import payload
+from decent_opt.local_steps.pd.gossip import OverlappedGossip, PeriodicGossip
 from decent_opt.native import cpu
 from decent_opt.native.cpu import available
 from decent_opt.optim import Decentralized

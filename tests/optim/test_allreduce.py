@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 
 from decent_opt import PDSGDM, ConfigError, Decentralized, Disagreement, LocalAdamW
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations.ddp import GossipState, decentralize
 from decent_opt.testing import RankPool, run_ranks
 from tests.optim.small_model import assert_identical, flat, loss_of, make_model

@@ -11,7 +11,7 @@ from torch import nn
 
 from decent_opt import Decentralized, decentralize
 from decent_opt.communication import connect
-from decent_opt.state.param_groups import HYPERPARAMETERS
+from decent_opt.local_steps.state.param_groups import HYPERPARAMETERS
 from decent_opt.testing import run_ranks
 
 OWN = {"warmup_steps": (400, 5), "period": (1000, 50), "global_every": (1, 3), "outer_momentum": (0.9, 0.5)}

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from decent_opt.theory.hardware import Link, Processor
-from decent_opt.theory.methods import Algorithm, Layout, Method
+from decent_opt.planner.hardware import Link, Processor
+from decent_opt.planner.methods import Algorithm, Layout, Method
 
 GPU = Processor(1e12, memory=80e9)
 

@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from decent_opt import Decentralized
+from decent_opt.planner import memory
+from decent_opt.planner.job import Job
 from decent_opt.testing import run_ranks
-from decent_opt.theory import memory
-from decent_opt.theory.job import Job
 from tests.helpers.combinations import quick
 
 WIDTH = 1024

@@ -9,17 +9,17 @@ from functools import cache
 import pytest
 import torch
 
-from decent_opt.collectives.sparse.public_weights import look_ahead
 from decent_opt.compression import lossless
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.public_copy import PROBE, Segment, publish_in_torch_
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.config.shares import weight_share_for
-from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import UPDATE_RMS, difference_bits
-from decent_opt.theory.step_time import step
-from tests.collectives.sharded.connected import TWO_BY_TWO, on_hosts, reduce
-from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, GPU, network
+from decent_opt.planner.job import Job
+from decent_opt.planner.message_sizes import UPDATE_RMS, difference_bits
+from decent_opt.planner.step_time import step
+from decent_opt.sparse.public_weights import look_ahead
+from tests.allreduce.sharded.connected import TWO_BY_TWO, on_hosts, reduce
+from tests.planner.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, GPU, network
 
 WIDTH = 576
 RANK = 16

@@ -7,11 +7,11 @@ import pytest
 
 from benchmarks import jsonl
 from benchmarks.whole_job import LONG_LINK_RANKS, LONG_LINK_RESULTS, LONG_LINK_ROUND_TRIP
-from decent_opt.theory.hardware import Link
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Method
-from decent_opt.theory.whole_job import outside_steps
-from tests.theory.estimates import ALLREDUCE, ALLREDUCE_SHARDED, CPD, DDP, FSDP
+from decent_opt.planner.hardware import Link
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Method
+from decent_opt.planner.whole_job import outside_steps
+from tests.planner.estimates import ALLREDUCE, ALLREDUCE_SHARDED, CPD, DDP, FSDP
 
 JOB = Job(workers=2, parameters=8e9, step=1.0, pretrained=True, precision="bf16")
 

@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from decent_opt.integrations._internal.fsdp.groups import plain_scale_of
-from decent_opt.theory.job import Job
+from decent_opt.planner.job import Job
 from tests.integrations.deepspeed import small_deepspeed as small
 
 deepspeed = pytest.importorskip("deepspeed")

@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from benchmarks import studies
-from decent_opt.theory import extra_steps
-from decent_opt.theory.extra_steps import steps_factor
-from decent_opt.theory.job import Job
-from decent_opt.theory.plan import WORTH_IT, on_hosts, plan
-from tests.theory.estimates import ALLREDUCE, CPD, GPU, SPARSE, network
+from decent_opt.planner import extra_steps
+from decent_opt.planner.extra_steps import steps_factor
+from decent_opt.planner.job import Job
+from decent_opt.planner.plan import WORTH_IT, on_hosts, plan
+from tests.planner.estimates import ALLREDUCE, CPD, GPU, SPARSE, network
 
 TUNING = {"precision": "bf16-mixed", "pretrained": True, "accumulation": 8}
 SMALL = Job(2, 1e9, 4.0, **TUNING)

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import pytest
 
-from decent_opt.theory.hardware import Link
-from decent_opt.theory.job import Job
-from decent_opt.theory.step_time import step
-from tests.theory.estimates import DDP, GPU
+from decent_opt.planner.hardware import Link
+from decent_opt.planner.job import Job
+from decent_opt.planner.step_time import step
+from tests.planner.estimates import DDP, GPU
 
 NVLINK = 130e9  # bytes per second, of V100
 

@@ -7,13 +7,13 @@ from dataclasses import replace
 import pytest
 
 from benchmarks import jsonl
-from decent_opt.collectives.sharded.held import MAX_MICRO_BATCHES
-from decent_opt.theory import host_memory, memory
-from decent_opt.theory.hardware import Link
-from decent_opt.theory.job import FORWARD, Job
-from decent_opt.theory.methods import Method, methods
-from decent_opt.theory.plan import Row, row_of
-from tests.theory.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, FSDP, GPU, HSDP, SPARSE, network
+from decent_opt.allreduce.sharded.held import MAX_MICRO_BATCHES
+from decent_opt.planner import host_memory, memory
+from decent_opt.planner.hardware import Link
+from decent_opt.planner.job import FORWARD, Job
+from decent_opt.planner.methods import Method, methods
+from decent_opt.planner.plan import Row, row_of
+from tests.planner.estimates import ALLREDUCE_HOST_SHARDS, ALLREDUCE_SHARDED, FSDP, GPU, HSDP, SPARSE, network
 
 JOB = Job(16, 7e9, 5.5, 8, precision="bf16-mixed", engine="fsdp2")
 LINK = network(10)

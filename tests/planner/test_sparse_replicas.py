@@ -10,16 +10,16 @@ import pytest
 import torch
 
 from benchmarks import jsonl, sparse_plan
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.sparse import fresh_and_late
 from decent_opt.config import DecentConfig, shares
-from decent_opt.theory import message_sizes
-from decent_opt.theory.extra_steps import steps_factor
-from decent_opt.theory.job import Job
-from decent_opt.theory.methods import Layout, Method
-from decent_opt.theory.plan import ERROR, row_of
-from decent_opt.theory.step_time import step
-from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, GPU, network
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.planner import message_sizes
+from decent_opt.planner.extra_steps import steps_factor
+from decent_opt.planner.job import Job
+from decent_opt.planner.methods import Layout, Method
+from decent_opt.planner.plan import ERROR, row_of
+from decent_opt.planner.step_time import step
+from decent_opt.sparse import fresh_and_late
+from tests.planner.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, GPU, network
 
 REPLICATED = Method("sparse", Layout.REPLICATED)
 HOST_SHARDS = Method("sparse", Layout.HOST_SHARDS)

@@ -13,15 +13,15 @@ from benchmarks.methods import find
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.compression.tiles import Matrix, tiles_of
 from decent_opt.config import DecentConfig
-from decent_opt.state.period_fit import Fit
-from decent_opt.theory.hardware import CPU_COPIES, Link, Processor
-from decent_opt.theory.job import FORWARD, Job
-from decent_opt.theory.methods import methods
-from decent_opt.theory.plan import row_of
-from decent_opt.theory.step_time import CODEC_COPIES_GPU, step
+from decent_opt.local_steps.auto_period import Times, fit_period
+from decent_opt.local_steps.state.period_fit import Fit
+from decent_opt.planner.hardware import CPU_COPIES, Link, Processor
+from decent_opt.planner.job import FORWARD, Job
+from decent_opt.planner.methods import methods
+from decent_opt.planner.plan import row_of
+from decent_opt.planner.step_time import CODEC_COPIES_GPU, step
 from decent_opt.topology import make_topology
-from decent_opt.worker.auto_period import Times, fit_period
-from tests.theory.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
+from tests.planner.estimates import ALLREDUCE, ALLREDUCE_HOST_SHARDS, CPD, DDP, GPU, SPARSE, network
 
 JOB = Job(2, 1e9, 1.0, precision="bf16-mixed", pretrained=True, steps=1000)
 

@@ -49,7 +49,7 @@ class Trainer:
     def allocate(self, nbytes, available):
         """Return whether a model of this process could cache this much more."""
         from decent_opt import DecentConfig
-        from decent_opt.collectives.sharded import memory
+        from decent_opt.collectives import memory
 
         with mock.patch.object(memory, "available_host_bytes", return_value=available):
             self.pool = memory.MemoryPool(DecentConfig())

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from decent_opt.testing import RankPool
-from tests.integrations.sparse.autoencoder import trains_like_plain
+from tests.sparse.autoencoder import trains_like_plain
 
 PACKAGES = Path(__file__).parents[2] / ".venv-programs" / "optimizers"
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from decent_opt import ConfigError
-from decent_opt.buckets.bucket import make_buckets
+from decent_opt.replica.bucket import make_buckets
 
 DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.complex64]
 

@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from decent_opt import PDSGDM
-from decent_opt.buckets.message import HEADER_BYTES
+from decent_opt.local_steps.messages.message import HEADER_BYTES
 from decent_opt.testing import run_ranks
 from decent_opt.topology import make_topology
 from decent_opt.topology.factory import NAMES

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
 from decent_opt.communication import connect
 from decent_opt.compression.hadamard import MessageLayout
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.testing import run_ranks, seeded
 from tests.helpers.masks import MASKS, zeros_of
 from tests.reference import quantized_allreduce as reference

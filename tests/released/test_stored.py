@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
-from decent_opt.collectives.sparse.method import Sparse
+from decent_opt.sparse.method import Sparse
 from decent_opt.testing import RankPool
 from tests.released.runs import RANKS, Stored, api_initialize, api_prepare, net, run, values
 

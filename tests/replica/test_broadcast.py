@@ -6,8 +6,8 @@ from unittest import mock
 
 import torch
 
-from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import connect
+from decent_opt.replica.collectives import broadcast_
 from decent_opt.testing import run_ranks
 
 

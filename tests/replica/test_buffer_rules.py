@@ -17,9 +17,9 @@ from decent_opt.communication import connect
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor
 from decent_opt.testing import run_ranks, seeded
-from decent_opt.worker.worker import Worker
 
 
 class Keys(nn.Module):

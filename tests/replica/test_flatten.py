@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent_opt.buckets.bucket import bytes_of, flatten
+from decent_opt.replica.bucket import bytes_of, flatten
 
 
 @pytest.mark.parametrize("shape", [(2,), (1, 2), (2, 2)], ids=str)

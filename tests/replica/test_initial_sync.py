@@ -5,7 +5,7 @@ from unittest import mock
 import torch
 
 from decent_opt.communication import connect
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 
 def sync_one_differing_piece(rank):
@@ -13,7 +13,7 @@ def sync_one_differing_piece(rank):
     flat[95] = rank + 1
     transport = connect()
     with (
-        mock.patch("decent_opt.state.initial_sync._PIECE", 10),
+        mock.patch("decent_opt.replica.initial_sync._PIECE", 10),
         mock.patch.object(transport, "broadcast_", wraps=transport.broadcast_) as broadcast,
     ):
         names = broadcast_differing_(transport, {"flat": flat, "equal": torch.ones(3)}, 1000)

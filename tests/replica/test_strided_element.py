@@ -11,9 +11,9 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from decent_opt import Decentralized, checkpoint
-from decent_opt.buckets.collectives import broadcast_
 from decent_opt.checkpoint.export import write
 from decent_opt.communication import connect
+from decent_opt.replica.collectives import broadcast_
 from decent_opt.testing import run_ranks
 
 

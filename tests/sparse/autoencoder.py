@@ -7,7 +7,7 @@ from torch import nn
 from torch.distributed import fsdp
 
 from tests.integrations.engines import mesh_of
-from tests.integrations.sparse.prescribed import sparse
+from tests.sparse.prescribed import sparse
 
 
 def final_loss(rank, engine, name, options):

@@ -9,8 +9,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.state import ExchangeState
+from decent_opt.exchange.attachment import attachment_of
+from decent_opt.exchange.state import ExchangeState
 from tests.integrations.engines import launcher, mesh_of
 
 SIDE = 32  # of a shard, which is then sampled whole

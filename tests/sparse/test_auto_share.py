@@ -8,16 +8,16 @@ import torch.distributed as dist
 from torch.distributed import fsdp
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sparse.auto_share import AutoShare
-from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate
 from decent_opt.config.shares import most_slices
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations.ddp_quantized import QuantizedState
+from decent_opt.sparse.auto_share import AutoShare
+from decent_opt.sparse.fresh_and_late import FreshAndLate
 from tests.helpers.slow_link import link
 from tests.integrations.engine_scripts import launched, play
 from tests.integrations.engines import DRIVERS, Fsdp2, Megatron, Zero, launcher, mesh_of, with_sgd
-from tests.integrations.sparse.prescribed import ADAMW, SIDE, Prescribed, Run, gradient_of, local
 from tests.reference import sparse as reference
+from tests.sparse.prescribed import ADAMW, SIDE, Prescribed, Run, gradient_of, local
 
 SHARES = {1: 1, 2: 0.1, 4: 0.05, 8: 0.025, 16: 0.02}
 CHOICES = [1, 1, 2, 2, 2, 4, 4, 8, 8, 8, 16, 16, 16, 4, 4, 2, 1, 1, 8, 8, 1]

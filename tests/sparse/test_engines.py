@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded.memory import pools
+from decent_opt.collectives.memory import pools
+from decent_opt.exchange.attachment import attachment_of
 from tests.integrations.engine_scripts import launched, play
 from tests.integrations.engines import DRIVERS, CountingFsdp1, Ddp, Fsdp1, Fsdp2, Megatron, Model, Zero, flat
 from tests.integrations.measured_runs import comparing

@@ -6,9 +6,9 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.collectives.sparse.fresh_and_late import FreshAndLate, Schedule
 from decent_opt.collectives.transfers import together
 from decent_opt.compression.tiles import Matrix
+from decent_opt.sparse.fresh_and_late import FreshAndLate, Schedule
 
 SIZE = 256
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from decent_opt import ConfigError
-from tests.integrations.sparse.autoencoder import trains_like_plain
-from tests.integrations.sparse.prescribed import ADAMW, SGD, Run, local, sparse, unquantized
+from tests.sparse.autoencoder import trains_like_plain
+from tests.sparse.prescribed import ADAMW, SGD, Run, local, sparse, unquantized
 
 
 def normalize(optimizer, *_):

@@ -10,9 +10,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from decent_opt.collectives.sparse.pattern import MAX_PAUSE, StepPattern
 from decent_opt.communication import DistributedTransport
-from tests.integrations.sparse.prescribed import SIDE, Run, local, sparse, unquantized
+from decent_opt.sparse.pattern import MAX_PAUSE, StepPattern
+from tests.sparse.prescribed import SIDE, Run, local, sparse, unquantized
 
 CLEARINGS = {
     "optimizer": lambda run: run.optimizer.zero_grad(),

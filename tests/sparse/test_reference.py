@@ -6,8 +6,8 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from tests.integrations.sparse.prescribed import ADAMW, SGD, SIDE, Run, gradient_of, sparse
 from tests.reference import sparse as reference
+from tests.sparse.prescribed import ADAMW, SGD, SIDE, Run, gradient_of, sparse
 
 
 def follow_reference(rank, make_optimizer, period, steps):

@@ -15,14 +15,14 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import fsdp
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sparse import fresh_and_late, low_rank
-from decent_opt.collectives.sparse.auto_share import AutoShare
 from decent_opt.communication import DistributedTransport
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.native import cpu
+from decent_opt.sparse import fresh_and_late, low_rank
+from decent_opt.sparse.auto_share import AutoShare
 from tests.integrations.engines import mesh_of
-from tests.integrations.sparse.prescribed import Prescribed, Run, gradient_of, local, sparse, unquantized
 from tests.reference.fresh_and_late import averaged_gradients
+from tests.sparse.prescribed import Prescribed, Run, gradient_of, local, sparse, unquantized
 
 SHAPES = [(256, 256), (128, 128), (128, 128), (70, 40), (8, 64), (1, 50)]
 RANKS = [4, 2, 2, 1]  # The last two are too thin to be delayed.

@@ -14,11 +14,11 @@ from torch import nn
 from torch.distributed import fsdp
 
 from decent_opt import ConfigError, decentralize
-from decent_opt.collectives.sparse import method
 from decent_opt.compression.public_copy import PROBE, Segment, publish_
+from decent_opt.sparse import method
 from tests.helpers.torch_features import MUON
 from tests.integrations.engines import mesh_of
-from tests.integrations.sparse.prescribed import (
+from tests.sparse.prescribed import (
     ADAMW,
     SGD,
     SIDE,

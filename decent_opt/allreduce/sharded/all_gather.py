@@ -24,13 +24,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.cache import Piece, Pieces, Segments, WeightCache, chunks_of, pieces_of, split
+from decent_opt.allreduce.sharded.fast_path import FastPath, Sources
+from decent_opt.allreduce.sharded.group import Operation, ShardGroup
+from decent_opt.allreduce.sharded.host import stages
+from decent_opt.allreduce.sharded.planned_updates import PlannedUpdates, Reader, to_integers
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.sharded.cache import Piece, Pieces, Segments, WeightCache, chunks_of, pieces_of, split
-from decent_opt.collectives.sharded.fast_path import FastPath, Sources
-from decent_opt.collectives.sharded.group import Operation, ShardGroup
-from decent_opt.collectives.sharded.host import stages
-from decent_opt.collectives.sharded.memory import MemoryPool
-from decent_opt.collectives.sharded.planned_updates import PlannedUpdates, Reader, to_integers
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.communication.transport import global_rank
 from decent_opt.compression import lossless

@@ -10,9 +10,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.packed_copies import PackedCopies
+from decent_opt.collectives.memory import MemoryPool, joined
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sharded.memory import MemoryPool, joined
-from decent_opt.collectives.sharded.packed_copies import PackedCopies
 from decent_opt.compression import lossless
 
 CHUNK_BYTES = 2**25  # of one rank's shard. The staging memory is about one chunk per host.

@@ -23,9 +23,9 @@ from operator import sub
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.cache import Piece, WeightCache
-from decent_opt.collectives.sharded.group import Operation, ShardGroup
-from decent_opt.collectives.sharded.planned_updates import UNPLANNED, PlannedUpdates, to_integers
+from decent_opt.allreduce.sharded.cache import Piece, WeightCache
+from decent_opt.allreduce.sharded.group import Operation, ShardGroup
+from decent_opt.allreduce.sharded.planned_updates import UNPLANNED, PlannedUpdates, to_integers
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 

@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.host import Host
+from decent_opt.allreduce.sharded.outbox import Outbox
 from decent_opt.collectives.gradient_access import ACCESS_RULE, expecting_access
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.sharded.host import Host
-from decent_opt.collectives.sharded.outbox import Outbox
 from decent_opt.communication import Traffic, Transport, agreement, time_limit
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.communication.groups import HOST_CHANNELS

@@ -15,12 +15,12 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
+from decent_opt.allreduce.sharded.messages import Batch, GradientPiece
+from decent_opt.allreduce.sharded.packed_copies import PackedCopies
+from decent_opt.collectives.memory import MemoryPool, joined
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
-from decent_opt.collectives.sharded.memory import MemoryPool, joined
-from decent_opt.collectives.sharded.messages import Batch, GradientPiece
-from decent_opt.collectives.sharded.packed_copies import PackedCopies
 from decent_opt.communication.side_stream import SideWork
 
 # With a common mean, 1,024 terms in bfloat16 had a relative squared error of 0.12, and 128 had 2e-4.

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.host import Bounds
+from decent_opt.allreduce.sharded.host import Bounds
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 
 # Buckets vary with the parameters that a pass uses, as in a mixture of experts, and then they rarely repeat.

@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.sharded.group import ShardGroup
 from decent_opt.communication.transport import send_and_receive
 
 _BATCH_ELEMENTS = 2**24  # per owner, unless one matrix is larger

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.compression import hadamard
 from decent_opt.compression.base import wide

@@ -14,8 +14,8 @@ from functools import partial
 
 from torch import Tensor
 
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Traffic, Transport
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.communication.transport import Pending, send_and_receive
 

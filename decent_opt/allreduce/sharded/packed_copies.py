@@ -12,7 +12,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.memory import joined
+from decent_opt.collectives.memory import joined
 
 MAX_PACKED_BYTES = 2**25  # Larger copies take far longer than their launches.
 

@@ -19,10 +19,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.cache import Piece, WeightCache, split
+from decent_opt.allreduce.sharded.group import Operation, ShardGroup, aligned
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.sharded.cache import Piece, WeightCache, split
-from decent_opt.collectives.sharded.group import Operation, ShardGroup, aligned
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression import lossless
 

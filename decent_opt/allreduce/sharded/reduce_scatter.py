@@ -28,19 +28,19 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.group import Operation, ShardGroup
-from decent_opt.collectives.sharded.held import HeldSums, Terms
-from decent_opt.collectives.sharded.host import stages
-from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
-from decent_opt.collectives.sharded.memory import MemoryPool
-from decent_opt.collectives.sharded.messages import Batch
-from decent_opt.collectives.sharded.schedule import Schedule, Section
-from decent_opt.collectives.state import ExchangeState
+from decent_opt.allreduce.sharded.group import Operation, ShardGroup
+from decent_opt.allreduce.sharded.held import HeldSums, Terms
+from decent_opt.allreduce.sharded.host import stages
+from decent_opt.allreduce.sharded.layout import BufferLayout, LayoutCache
+from decent_opt.allreduce.sharded.messages import Batch
+from decent_opt.allreduce.sharded.schedule import Schedule, Section
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.collectives.transfers import Steps, TransferQueue
 from decent_opt.collectives.turns import WHOLE, Turn
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.communication.survey import measure_round_trip
 from decent_opt.communication.transfer_sizes import bytes_in_flight
+from decent_opt.exchange.state import ExchangeState
 
 Messages = Iterable[tuple[Batch, Tensor]]
 

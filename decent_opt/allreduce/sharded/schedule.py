@@ -10,9 +10,9 @@ from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import NamedTuple
 
-from decent_opt.collectives.sharded.group import ShardGroup, aligned
-from decent_opt.collectives.sharded.layout import BufferLayout
-from decent_opt.collectives.sharded.messages import Batch, batch_elements, batches_of
+from decent_opt.allreduce.sharded.group import ShardGroup, aligned
+from decent_opt.allreduce.sharded.layout import BufferLayout
+from decent_opt.allreduce.sharded.messages import Batch, batch_elements, batches_of
 from decent_opt.collectives.turns import WHOLE, Turn
 
 

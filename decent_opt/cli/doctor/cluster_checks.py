@@ -32,9 +32,9 @@ from decent_opt.communication.bandwidth_test import (
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.rdma import nccl_may_use_rdma
 from decent_opt.errors import ConfigError
-from decent_opt.integrations._internal.launcher.comparison import CLEAR_GAIN
-from decent_opt.theory.collectives import Group
-from decent_opt.theory.hardware import Link
+from decent_opt.launcher.comparison import CLEAR_GAIN
+from decent_opt.planner.collectives import Group
+from decent_opt.planner.hardware import Link
 from decent_opt.topology import make_topology
 
 # A rule of thumb: eight GPUs that share 10 Gbit/s are below it, and eight that share 25 Gbit/s are above.

@@ -19,17 +19,17 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.all_gather import CachedAllGather
+from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
+from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.cli.doctor.gpu_ranks import ranks_per_gpu
-from decent_opt.collectives.sharded.all_gather import CachedAllGather
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.fast_path import STRICT_STEPS
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
-from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
-from decent_opt.collectives.state import ExchangeState
 from decent_opt.communication.distributed import all_gather_single, reduce_scatter_single
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
 
 LAYER_PARAMETERS = 218_103_808  # the matrices of one transformer layer of Llama 3 8B
 DTYPE = torch.bfloat16

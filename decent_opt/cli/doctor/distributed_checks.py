@@ -14,6 +14,7 @@ from typing import NamedTuple
 import torch
 import torch.distributed as dist
 
+from decent_opt.allreduce.sharded.group import ShardGroup, shard_group
 from decent_opt.cli.doctor import collective_benchmarks
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed, CheckSkipped
 from decent_opt.cli.doctor.sharded_runs import fewest_parts, prepare_fsdp, train_zero3
@@ -28,7 +29,6 @@ from decent_opt.cli.doctor.training_runs import (
     save_and_resume,
     sgd,
 )
-from decent_opt.collectives.sharded.group import ShardGroup, shard_group
 from decent_opt.communication import Transport, connect
 from decent_opt.communication.hosts import find_hosts
 from decent_opt.config import DecentConfig

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from decent_opt._version import __version__
 from decent_opt.cli.tables import rounded
-from decent_opt.collectives.sharded.memory import available_host_bytes
+from decent_opt.collectives.memory import available_host_bytes
 from decent_opt.communication import connect
 from decent_opt.communication.network_interface import (
     NCCL_VARIABLE,

@@ -15,10 +15,10 @@ from decent_opt.cli.doctor.host_checks import Finding, installed_version, releas
 
 # Name -> the distribution, and the modules to import. Ours begin with a dot.
 INTEGRATIONS = {
-    "launcher": ("torch", ".integrations._internal.launcher.install"),
+    "launcher": ("torch", ".launcher.install"),
     "ddp": ("torch", ".integrations.ddp"),
     "fsdp": ("torch", ".integrations.fsdp .integrations._internal.fsdp.adapter .integrations._internal.fsdp1.adapter"),
-    "deepspeed": ("deepspeed", "deepspeed .integrations.deepspeed .integrations._internal.launcher.deepspeed_scripts"),
+    "deepspeed": ("deepspeed", "deepspeed .integrations.deepspeed .launcher.deepspeed_scripts"),
     "horovod": ("horovod", ".integrations.horovod"),
     "megatron": ("megatron-core", ".integrations._internal.megatron.adapter"),
     "accelerate": ("accelerate", ".integrations.accelerate"),

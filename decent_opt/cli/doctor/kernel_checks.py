@@ -9,14 +9,14 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.fused_ops import has_sign_kernels
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed
-from decent_opt.collectives.allreduce import intra_node
-from decent_opt.collectives.sparse import passes
+from decent_opt.collectives import intra_node
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
 from decent_opt.compression.fused import Fused
 from decent_opt.compression.tiles import matrix_of, tiles_of
+from decent_opt.local_steps.cpd.fused_ops import has_sign_kernels
 from decent_opt.native import gpu, hadamard_gpu
+from decent_opt.sparse import passes
 
 CODEC_SHAPE = (16384, 4096)  # A smaller matrix would time the GPU's cache and the launches, not its memory.
 _REPEATS = 10

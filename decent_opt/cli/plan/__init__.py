@@ -61,7 +61,7 @@ def plan(*args: Any, **kwargs: Any) -> None:
     from decent_opt.cli.plan.advice import unit_warnings
     from decent_opt.cli.plan.job import read_scenario
     from decent_opt.cli.plan.output import as_data, show, show_row, wrapped, write_row
-    from decent_opt.theory.plan import plan as ranked
+    from decent_opt.planner.plan import plan as ranked
 
     options = Options(*args, **kwargs)
     try:

@@ -14,12 +14,12 @@ from decent_opt.cli.plan.cheaper import Setting, settings, with_smaller_micro_ba
 from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, rounded
 from decent_opt.config.shares import HIGHEST_RATE_OF_REPLICAS
-from decent_opt.theory.hardware import Processor
-from decent_opt.theory.host_memory import SLAB, cache_budget
-from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import learning_rate, relative_rate
-from decent_opt.theory.methods import Layout
-from decent_opt.theory.plan import ERROR, WORTH_IT, Row, cache_per_gpu, fastest, on_hosts, plan, row_of, rows_of
+from decent_opt.planner.hardware import Processor
+from decent_opt.planner.host_memory import SLAB, cache_budget
+from decent_opt.planner.job import Job
+from decent_opt.planner.message_sizes import learning_rate, relative_rate
+from decent_opt.planner.methods import Layout
+from decent_opt.planner.plan import ERROR, WORTH_IT, Row, cache_per_gpu, fastest, on_hosts, plan, row_of, rows_of
 
 ENGINES = {None: "FSDP2", "fsdp2": "FSDP2", "zero3": "ZeRO-3", "zero2": "ZeRO-2", "megatron": "Megatron"}
 MOSTLY_IDLE = 0.5  # of a step

@@ -8,10 +8,10 @@ from itertools import product
 from typing import NamedTuple
 
 from decent_opt.cli.plan.job import Scenario
-from decent_opt.theory.job import Job
-from decent_opt.theory.plan import WORTH_IT, Row, fastest, on_hosts, rows_of
-from decent_opt.theory.step_time import dequantize_seconds
-from decent_opt.theory.workload import ModelShape, flops_per_parameter
+from decent_opt.planner.job import Job
+from decent_opt.planner.plan import WORTH_IT, Row, fastest, on_hosts, rows_of
+from decent_opt.planner.step_time import dequantize_seconds
+from decent_opt.planner.workload import ModelShape, flops_per_parameter
 
 RANK = 16
 FEWEST_TOKENS = 500  # of a smaller micro-batch, which must still hold a sequence

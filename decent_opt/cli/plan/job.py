@@ -15,10 +15,10 @@ from decent_opt.cli.plan.options import Optimizer, Options, normalized, read_cho
 from decent_opt.cli.quantities import Quantity
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.hardware import CPU_COPIES, GPU_COPIES, LINK_SHARE, Link, Processor
-from decent_opt.theory.job import Job
-from decent_opt.theory.step_time import dequantize_seconds
-from decent_opt.theory.workload import UTILIZATION, Gpu, ModelShape
+from decent_opt.planner.hardware import CPU_COPIES, GPU_COPIES, LINK_SHARE, Link, Processor
+from decent_opt.planner.job import Job
+from decent_opt.planner.step_time import dequantize_seconds
+from decent_opt.planner.workload import UTILIZATION, Gpu, ModelShape
 
 # Bytes per second of an all-reduce inside a host. Eight A100 with NVLink 3: github.com/stas00/ml-engineering, network.
 # 16 lanes of PCIe 3.0 carry 126 Gbit/s each way.

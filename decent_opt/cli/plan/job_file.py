@@ -11,7 +11,7 @@ from typing import Any
 from decent_opt.cli.plan.options import Options, read_choice
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
-from decent_opt.theory.job import Job
+from decent_opt.planner.job import Job
 
 # The options that change how a job trains, besides those that `recipe_flags` translates.
 _OVERRIDES = ("model", "engine", "offload", "precision", "optimizer", "micro_batch", "tokens", "no_recompute")

@@ -12,7 +12,7 @@ import torch
 
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError, describe_error
-from decent_opt.theory.workload import ModelShape
+from decent_opt.planner.workload import ModelShape
 
 ALTERNATIVE = "Or pass the model's size instead, such as --parameters 8B."
 

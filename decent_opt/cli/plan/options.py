@@ -10,8 +10,8 @@ import typer
 
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.job import Job
-from decent_opt.theory.workload import GPU_MODELS, Gpu
+from decent_opt.planner.job import Job
+from decent_opt.planner.workload import GPU_MODELS, Gpu
 
 MODEL = "Model and training"
 CLUSTER = "Cluster"

@@ -34,9 +34,9 @@ from decent_opt.cli.plan.job import Scenario
 from decent_opt.cli.tables import in_bytes, parameter_count, rounded
 from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.theory.job import Job
-from decent_opt.theory.message_sizes import learning_rate
-from decent_opt.theory.plan import ERROR, Row, fastest
+from decent_opt.planner.job import Job
+from decent_opt.planner.message_sizes import learning_rate
+from decent_opt.planner.plan import ERROR, Row, fastest
 
 WIDTH = 100  # columns of everything that `decent-opt plan` prints
 

@@ -91,7 +91,7 @@ class _AccelerateFinder:
 
         def load_config_from_file(config_file: "Any") -> "Any":
             try:
-                from decent_opt.integrations._internal.launcher.accelerate_launch import load_for_launch
+                from decent_opt.launcher.accelerate_launch import load_for_launch
             except ImportError:
                 return original(config_file)  # It rejects the key, which is therefore never ignored.
             return load_for_launch(config_file)
@@ -119,7 +119,7 @@ class _Loader:
 
 def _activate() -> None:
     try:
-        from decent_opt.integrations._internal.launcher.activation import activate
+        from decent_opt.launcher.activation import activate
     except ImportError as error:
         if _is_rank() or _is_ray("default_worker.py"):
             sys.stderr.write(f"decent-opt: not active in {sys.executable}, which cannot import it: {error}\n")

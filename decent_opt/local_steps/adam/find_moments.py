@@ -21,9 +21,9 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.replica import OWN_PREFIX
+from decent_opt.communication.host_copy import HostCopy
+from decent_opt.local_steps.state.replica import OWN_PREFIX
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 _AT_ONCE = 2**26  # Elements per batch, which limits the size of the temporary copies.
 _MAX_CHECKS = 10  # Maximum number of steps to check. One is not enough, because zero gradients are inconclusive.

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.algorithms.adam.detect import always_updates
-from decent_opt.algorithms.adam.find_moments import SteppedParameters, moments_of
+from decent_opt.local_steps.adam.detect import always_updates
+from decent_opt.local_steps.adam.find_moments import SteppedParameters, moments_of
 
 
 @untraced

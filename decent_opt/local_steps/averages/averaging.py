@@ -9,19 +9,19 @@ from contextlib import ExitStack, contextmanager
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import Algorithm
-from decent_opt.buckets.bucket import flatten, make_buckets
-from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.buckets.host_copy import return_freed_memory
 from decent_opt.communication import Transport
+from decent_opt.communication.host_copy import return_freed_memory
 from decent_opt.communication.transport import world_of
+from decent_opt.local_steps.algorithm import Algorithm
+from decent_opt.local_steps.averages.compressed_average import CompressedAverage, Hinted
+from decent_opt.local_steps.peer_loss import Surviving
+from decent_opt.local_steps.state import outer_momentum
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
+from decent_opt.local_steps.state.sharding import ShardedState
 from decent_opt.monitoring.report import RunReport
-from decent_opt.state import outer_momentum
-from decent_opt.state.checksums import checksums
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
-from decent_opt.state.sharding import ShardedState
-from decent_opt.worker.compressed_average import CompressedAverage, Hinted
-from decent_opt.worker.peer_loss import Surviving
+from decent_opt.replica.bucket import flatten, make_buckets
+from decent_opt.replica.checksums import checksums
+from decent_opt.replica.collectives import average_, broadcast_
 
 Remainders = Sequence[Tensor | None]
 

@@ -14,13 +14,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket, flatten, make_buckets
-from decent_opt.buckets.collectives import average_
 from decent_opt.communication import DistributedTransport, Pending, Traffic, Transport, objects
 from decent_opt.communication.transport import send_and_receive, senders_of, weights_of
 from decent_opt.compression.integer_codes import from_bytes
+from decent_opt.local_steps.averages.grid_average import REFINEMENTS, GridAverage
 from decent_opt.monitoring.progress import Progress
-from decent_opt.worker.grid_average import REFINEMENTS, GridAverage
+from decent_opt.replica.bucket import Bucket, flatten, make_buckets
+from decent_opt.replica.collectives import average_
 
 _BUCKET_BYTES = 2**25  # of all workers together, since a reducer holds the cells of all
 _LEAST_BUCKET_BYTES = 2**16

@@ -27,9 +27,9 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decent_opt.buckets.bucket import Bucket, not_finite
 from decent_opt.compression import integer_codes as codes
 from decent_opt.compression.integer_codes import Bits, from_bytes, positions, to_bytes
+from decent_opt.replica.bucket import Bucket, not_finite
 
 REFINEMENTS = (3, 6)  # the bits that each repetition of step 3 adds
 

@@ -14,13 +14,13 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent_opt.buckets.bucket import MIXABLE
-from decent_opt.buckets.collectives import average_
 from decent_opt.communication import Transport
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_, differing, parameters_of
-from decent_opt.state.optimizer_state import without_own_entries
-from decent_opt.state.param_groups import STEP
+from decent_opt.local_steps.state.optimizer_state import without_own_entries
+from decent_opt.local_steps.state.param_groups import STEP
+from decent_opt.replica.bucket import MIXABLE
+from decent_opt.replica.collectives import average_
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.initial_sync import broadcast_differing_, differing, parameters_of
 
 _COUNTER = "step"  # torch stores it as a floating-point tensor
 

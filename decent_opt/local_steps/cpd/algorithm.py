@@ -13,7 +13,7 @@ With `order="fresh"`, as in Choco-SGD, a round blocks and runs steps 2, 3 and 1.
 
 `CPDSGDMAlgorithm.exchange` follows these steps, and `gossip.py` has their arithmetic. Buffers have no public copies and
 are not mixed in rounds; `consensus_()` averages them. With `scale_steps`, a message also carries a sample of the
-sender's gradient (`algorithms/step_scale.py`).
+sender's gradient (`local_steps/step_scale.py`).
 """
 
 from __future__ import annotations
@@ -21,11 +21,14 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.cpd_sgdm.codec_time import seconds_per_element
-from decent_opt.algorithms.cpd_sgdm.gamma import GammaTuner
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.algorithms.cpd_sgdm.reference_copies import (
+from decent_opt.compression import Compressor
+from decent_opt.config import DecentConfig
+from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
+from decent_opt.local_steps.cpd.bucket import BucketState
+from decent_opt.local_steps.cpd.codec_time import seconds_per_element
+from decent_opt.local_steps.cpd.gamma import GammaTuner
+from decent_opt.local_steps.cpd.gossip import CompressedGossip
+from decent_opt.local_steps.cpd.reference_copies import (
     ErrorMonitor,
     ModelBuckets,
     ReferenceCopies,
@@ -34,20 +37,17 @@ from decent_opt.algorithms.cpd_sgdm.reference_copies import (
     found_nonfinite,
     transport_for_deltas,
 )
-from decent_opt.algorithms.cpd_sgdm.setup import check_topology, compressor_and_gamma
-from decent_opt.algorithms.step_scale import StepScale
-from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.stats import RoundStats
-from decent_opt.compression import Compressor
-from decent_opt.config import DecentConfig
+from decent_opt.local_steps.cpd.setup import check_topology, compressor_and_gamma
+from decent_opt.local_steps.messages.stats import RoundStats
+from decent_opt.local_steps.state.buffers import NonOptimizedTensors
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
+from decent_opt.local_steps.state.param_groups import GAMMA, OUTER, period_now
+from decent_opt.local_steps.state.period_fit import fit_in_force
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.local_steps.step_scale import StepScale
 from decent_opt.monitoring import Monitor
-from decent_opt.state.buffers import NonOptimizedTensors
-from decent_opt.state.checksums import Checksums
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY
-from decent_opt.state.param_groups import GAMMA, OUTER, period_now
-from decent_opt.state.period_fit import fit_in_force
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports
+from decent_opt.replica.checksums import Checksums
 from decent_opt.theory import stale_gamma
 from decent_opt.topology import Peers, Topology
 

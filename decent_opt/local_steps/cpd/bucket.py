@@ -8,10 +8,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import ALL, Bucket, Fragment, flatten
-from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps, TritonSignOps
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.cpd.fused_ops import CpuSignOps, TritonOps, TritonSignOps
+from decent_opt.replica.bucket import ALL, Bucket, Fragment, flatten
 
 
 @dataclass(frozen=True)

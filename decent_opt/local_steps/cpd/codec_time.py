@@ -6,11 +6,11 @@ import time
 
 import torch
 
-from decent_opt.buckets.compressed import Mixable, cut
-from decent_opt.buckets.delta import DeltaCodec, Term
-from decent_opt.buckets.message import seal, stamp
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.compression import PHILOX, Compressor
+from decent_opt.local_steps.cpd.bucket import Mixable, cut
+from decent_opt.local_steps.cpd.delta import DeltaCodec, Term
+from decent_opt.local_steps.messages.message import seal, stamp
 
 _ROW = 1024
 _FEW_ROWS = 8

@@ -13,12 +13,12 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.compressed import BucketState, Scratch
-from decent_opt.buckets.fused_ops import CpuSignOps, TritonSignOps, mix_but_zeros_
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload, seal
-from decent_opt.buckets.stats import RoundStats
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.compression import PHILOX, Key, Sign
+from decent_opt.local_steps.cpd.bucket import BucketState, Scratch
+from decent_opt.local_steps.cpd.fused_ops import CpuSignOps, TritonSignOps, mix_but_zeros_
+from decent_opt.local_steps.messages.message import HEADER_BYTES, flag_empty, payload, seal
+from decent_opt.local_steps.messages.stats import RoundStats
 
 Norms = Tensor | tuple[float, float]
 """The squared norms ||x - xhat||^2 and ||x||^2 of one bucket."""

@@ -25,12 +25,12 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket
-from decent_opt.buckets.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.compression import Compressor, Key, Layout, Sign
 from decent_opt.compression.chunks import count, table
 from decent_opt.compression.fused import Fused, Kernels
+from decent_opt.local_steps.messages.message import HEADER_BYTES, flag_empty, payload
 from decent_opt.native import cpu, gpu
+from decent_opt.replica.bucket import Bucket
 
 # Threshold for keeping zeros. With 2 to 8 workers whose steps varied by a factor of 4, the ratio never exceeded 1.5.
 FEW = 2.0

@@ -1,4 +1,4 @@
-"""`gamma="auto"`: tune CPD-SGDM's consensus step size during training. `theory/step_size.py` has the rule."""
+"""`gamma="auto"`: tune CPD-SGDM's consensus step size during training. `local_steps/cpd/step_size.py` has the rule."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.cpd_sgdm.reference_copies import total_learning_rate
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Transport
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.compression import Compressor
-from decent_opt.state.param_groups import GAMMA, observed, set_observed
-from decent_opt.theory.step_size import BLOCK, AutoGamma
+from decent_opt.local_steps.cpd.reference_copies import total_learning_rate
+from decent_opt.local_steps.cpd.step_size import BLOCK, AutoGamma
+from decent_opt.local_steps.state.param_groups import GAMMA, observed, set_observed
 
 
 def first_gamma(compressor: Compressor) -> float:

@@ -19,14 +19,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.compressed import BucketState
-from decent_opt.buckets.delta import DeltaCodec, Norms, Term, record_norms
-from decent_opt.buckets.fused_ops import CpuSignOps, TritonOps
-from decent_opt.buckets.message import is_empty, say_the_same, seal, stamp
-from decent_opt.buckets.send_recv import SendRecv
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.compression import PHILOX
+from decent_opt.local_steps.cpd.bucket import BucketState
+from decent_opt.local_steps.cpd.delta import DeltaCodec, Norms, Term, record_norms
+from decent_opt.local_steps.cpd.fused_ops import CpuSignOps, TritonOps
+from decent_opt.local_steps.messages.message import is_empty, say_the_same, seal, stamp
+from decent_opt.local_steps.messages.send_recv import SendRecv
+from decent_opt.local_steps.messages.stats import RoundStats
 from decent_opt.monitoring.ranges import phase
 from decent_opt.topology import Topology
 

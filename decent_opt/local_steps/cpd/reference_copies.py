@@ -20,24 +20,24 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Fragment, flatten, not_finite
-from decent_opt.buckets.compressed import BucketState, Mixable, cut, restart
-from decent_opt.buckets.fused_ops import has_sign_kernels
-from decent_opt.buckets.host_copy import HostCopy
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank
+from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.hosts import HostTransport
 from decent_opt.compression import PHILOX, Compressor, Identity, Key, Layout, Sign, make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.consistency import ask_everyone
-from decent_opt.state.extremes import with_huge_entries
-from decent_opt.state.nonfinite import restore_from_copies_
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
-from decent_opt.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports
-from decent_opt.theory.step_size import GrowthGuard
+from decent_opt.local_steps.cpd.bucket import BucketState, Mixable, cut, restart
+from decent_opt.local_steps.cpd.fused_ops import has_sign_kernels
+from decent_opt.local_steps.cpd.step_size import GrowthGuard
+from decent_opt.local_steps.messages.stats import RoundStats
+from decent_opt.local_steps.state.consistency import ask_everyone
+from decent_opt.local_steps.state.extremes import with_huge_entries
+from decent_opt.local_steps.state.nonfinite import restore_from_copies_
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
+from decent_opt.local_steps.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.replica.bucket import Fragment, flatten, not_finite
 
 logger = logging.getLogger(__name__)
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.cpd_sgdm.gamma import first_gamma
-from decent_opt.algorithms.cpd_sgdm.reference_copies import compressor_for
 from decent_opt.compression import Compressor, Layout
 from decent_opt.config import DecentConfig
 from decent_opt.config.presets import SIGN_GAMMA
 from decent_opt.config.values import parts_for, periods_of
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.cpd.gamma import first_gamma
+from decent_opt.local_steps.cpd.reference_copies import compressor_for
 from decent_opt.theory import choco_gamma, stale_gamma
 from decent_opt.topology import Topology
 from decent_opt.topology.validation import is_symmetric

@@ -16,9 +16,9 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
-from decent_opt.buckets.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
-from decent_opt.buckets.message import address, check
 from decent_opt.communication import Pending, Traffic, Transport
+from decent_opt.communication.host_copy import HostCopy, host_buffer, to_device, wait_for_copies
+from decent_opt.local_steps.messages.message import address, check
 
 
 class SendRecv:

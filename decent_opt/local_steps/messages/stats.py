@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket, indices
-from decent_opt.buckets.host_copy import HostCopy
 from decent_opt.communication import Traffic
+from decent_opt.communication.host_copy import HostCopy
+from decent_opt.replica.bucket import Bucket, indices
 from decent_opt.topology import Peers
 
 

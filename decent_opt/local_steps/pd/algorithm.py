@@ -17,19 +17,19 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.base import Algorithm, AlgorithmSetup
-from decent_opt.algorithms.pd_sgdm.gossip import HostGossip, OverlappedGossip, PeriodicGossip, apply_corrections
-from decent_opt.buckets.bucket import Fragment
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.config import DecentConfig
 from decent_opt.config.values import periods_of
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
+from decent_opt.local_steps.messages.stats import RoundStats
+from decent_opt.local_steps.pd.gossip import HostGossip, OverlappedGossip, PeriodicGossip, apply_corrections
+from decent_opt.local_steps.state.buffers import NonOptimizedTensors
+from decent_opt.local_steps.state.param_groups import DUE, GAMMA, ROUND, STEP
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring import Monitor
-from decent_opt.state.buffers import NonOptimizedTensors
-from decent_opt.state.checksums import Checksums
-from decent_opt.state.param_groups import DUE, GAMMA, ROUND, STEP
-from decent_opt.state.replica import Replica
-from decent_opt.state.sharding import Transports
+from decent_opt.replica.bucket import Fragment
+from decent_opt.replica.checksums import Checksums
 from decent_opt.theory.consensus import late_gamma
 from decent_opt.topology import Peers, Topology
 

@@ -16,8 +16,8 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import Bucket, not_finite
-from decent_opt.buckets.message import (
+from decent_opt.communication import Transport
+from decent_opt.local_steps.messages.message import (
     HEADER_BYTES,
     flag_empty,
     flagged_empty,
@@ -27,11 +27,11 @@ from decent_opt.buckets.message import (
     seal,
     stamp,
 )
-from decent_opt.buckets.send_recv import SendRecv
-from decent_opt.buckets.stats import RoundStats
-from decent_opt.communication import Transport
+from decent_opt.local_steps.messages.send_recv import SendRecv
+from decent_opt.local_steps.messages.stats import RoundStats
 from decent_opt.monitoring.ranges import phase
 from decent_opt.native import cpu
+from decent_opt.replica.bucket import Bucket, not_finite
 from decent_opt.topology import Peers
 
 Allocate = Callable[[str, int], Tensor]

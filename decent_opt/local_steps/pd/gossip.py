@@ -29,11 +29,11 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.pd_sgdm.bucket_exchange import BucketExchange
-from decent_opt.buckets.bucket import Bucket, Fragment, flatten, make_buckets
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport
 from decent_opt.communication.transport import senders_of
+from decent_opt.local_steps.messages.stats import RoundStats
+from decent_opt.local_steps.pd.bucket_exchange import BucketExchange
+from decent_opt.replica.bucket import Bucket, Fragment, flatten, make_buckets
 from decent_opt.topology import Peers, Topology
 
 

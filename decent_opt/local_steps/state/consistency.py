@@ -12,14 +12,14 @@ from typing import Any
 
 from torch import Tensor
 
-from decent_opt.buckets.message import all_compare
 from decent_opt.communication import Transport, agreement
 from decent_opt.communication.transport import world_of
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.param_groups import AUTO, HYPERPARAMETERS
-from decent_opt.state.replica import describe
+from decent_opt.local_steps.messages.message import all_compare
+from decent_opt.local_steps.state.param_groups import AUTO, HYPERPARAMETERS
+from decent_opt.local_steps.state.replica import describe
 from decent_opt.topology import Peers, Topology
 
 # The options in every fingerprint.

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import not_finite
+from decent_opt.replica.bucket import not_finite
 
 _HUGE = 1000.0
 _STAND_IN = -(2.0**50)  # A sum of its squares is still finite in float32.

@@ -12,9 +12,9 @@ from typing import Any
 
 from torch import Tensor
 
-from decent_opt.buckets.bucket import MIXABLE
-from decent_opt.state.param_groups import UNMIXED
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.state.param_groups import UNMIXED
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica.bucket import MIXABLE
 
 
 class LastRound:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from decent_opt.state.initial_sync import parameters_of
+from decent_opt.replica.initial_sync import parameters_of
 
 
 class Alias(nn.Parameter):

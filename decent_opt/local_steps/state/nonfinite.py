@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from decent_opt._compile import untraced
-from decent_opt.buckets.bucket import not_finite
-from decent_opt.buckets.stats import RoundStats
 from decent_opt.communication import Transport, global_rank
 from decent_opt.errors import NotFinite
-from decent_opt.state import outer_momentum
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.messages.stats import RoundStats
+from decent_opt.local_steps.state import outer_momentum
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica.bucket import not_finite
 
 logger = logging.getLogger(__name__)
 

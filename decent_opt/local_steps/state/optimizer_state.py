@@ -36,10 +36,10 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from decent_opt.buckets.bucket import flatten
-from decent_opt.state import outer_momentum
-from decent_opt.state.param_groups import without_ours
-from decent_opt.state.replica import OWN_PREFIX
+from decent_opt.local_steps.state import outer_momentum
+from decent_opt.local_steps.state.param_groups import without_ours
+from decent_opt.local_steps.state.replica import OWN_PREFIX
+from decent_opt.replica.bucket import flatten
 
 REMAINDER = OWN_PREFIX + "remainder"
 CORRECTION = OWN_PREFIX + "correction"

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.state.replica import OWN_PREFIX
+from decent_opt.local_steps.state.replica import OWN_PREFIX
 
 X_PREV = OWN_PREFIX + "x_prev"
 VELOCITY = OWN_PREFIX + "outer_momentum"

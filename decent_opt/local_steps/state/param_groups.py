@@ -36,7 +36,7 @@ Keys that are present only in some runs:
     decent_unmixed         The positions in this group of the parameters that the last round left out, such as
                            {"positions": "0 1"} if those were frozen, or {}. It exists from the group's first step on.
                            See `last_round.py`.
-    decent_per_rank        The reason why the hosts have stopped being the workers. See `worker/hosts.py`.
+    decent_per_rank        The reason why the hosts have stopped being the workers. See `local_steps/hosts.py`.
     decent_shard           With `shard_state`, the shard of the state that this rank holds, such as "2 of 8".
     decent_keepers         With `shard_state`, the shard owner of each parameter in this group, as ranks within the
                            host, such as "0 3 1".

@@ -1,6 +1,6 @@
 """Keep the choices of `period="auto"` in the parameter groups.
 
-`worker/auto_period.py` chooses the period, and `worker/high_rate.py` whether the preset takes local steps at all.
+`auto_period.py` chooses the period, and `high_rate.py` whether the preset takes local steps at all.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 
 from decent_opt.config import DecentConfig
 from decent_opt.config.values import LONGEST_AUTO_PERIOD
-from decent_opt.state.param_groups import PERIOD, in_force, observed, period_now, set_observed, write
+from decent_opt.local_steps.state.param_groups import PERIOD, in_force, observed, period_now, set_observed, write
 
 _TOPIC = "period"
 _RATE = "rate"

@@ -19,12 +19,12 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt._warnings import warn_for_job
-from decent_opt.buckets.bucket import check_mixable
 from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
-from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
-from decent_opt.state.param_groups import KEEPERS
-from decent_opt.state.weight_like import WeightLikeState, find_weight_like, fits, near
+from decent_opt.local_steps.state.param_groups import KEEPERS
+from decent_opt.local_steps.state.weight_like import WeightLikeState, find_weight_like, fits, near
+from decent_opt.replica.bucket import check_mixable
+from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 
 logger = logging.getLogger(__name__)
 
@@ -33,7 +33,7 @@ OWN_PREFIX = "decent_"  # the prefix of decent_opt's keys in optimizer.state[par
 WEIGHT_LIKE_STATE: dict[str, tuple[str, ...]] = {}
 """Maps an optimizer's class name to the keys of its state that are mixed like parameters.
 
-By default, `state/weight_like.py` detects these keys. If the detection is wrong or inconclusive, set them before
+By default, `weight_like.py` detects these keys. If the detection is wrong or inconclusive, set them before
 wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
 """
 

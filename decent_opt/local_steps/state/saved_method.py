@@ -11,9 +11,9 @@ import torch
 from decent_opt._upgrades import OPTIONS_KEY, method_in_group
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, method_to_save
-from decent_opt.state import param_groups
-from decent_opt.state.param_groups import METHOD, STEP
-from decent_opt.state.period_fit import enter_fit
+from decent_opt.local_steps.state import param_groups
+from decent_opt.local_steps.state.param_groups import METHOD, STEP
+from decent_opt.local_steps.state.period_fit import enter_fit
 
 
 def saved_method(group: Mapping[str, Any]) -> SavedMethod | None:

@@ -23,14 +23,14 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt._signatures import signature
-from decent_opt.buckets.collectives import broadcast_
 from decent_opt.communication import Transport
 from decent_opt.communication.transport import senders_of, weights_of, world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.state.initial_sync import parameters_of
-from decent_opt.state.param_groups import KEEPERS, SHARD
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.state.param_groups import KEEPERS, SHARD
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica.collectives import broadcast_
+from decent_opt.replica.initial_sync import parameters_of
 
 
 class Transports(NamedTuple):

@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import DDP_NO_SYNC
 from decent_opt.errors import ConfigError
-from decent_opt.state.next_pass import NextPass, next_pass_of
+from decent_opt.local_steps.state.next_pass import NextPass, next_pass_of
 
 
 def disable_grad_sync(ddp: DistributedDataParallel) -> None:

@@ -21,8 +21,11 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt._compile import untraced
 from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt._warnings import warn_for_job
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import (
+from decent_opt.config import DecentConfig
+from decent_opt.config.switches import raise_if_required
+from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import (
     Attachment,
     Connect,
     EngineAdapter,
@@ -31,20 +34,17 @@ from decent_opt.collectives.attachment import (
     attach,
     attachment_of,
 )
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.config import DecentConfig
-from decent_opt.config.switches import raise_if_required
-from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.engine_info import DDP, share_in_16_bits
 from decent_opt.monitoring.optimizer_steps import watch_ddp
-from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 _MEANS = (default_hooks.allreduce_hook, default_hooks.bf16_compress_hook, default_hooks.fp16_compress_hook)

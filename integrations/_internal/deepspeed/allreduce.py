@@ -21,13 +21,13 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment, Layout, attach, attachment_of
 from decent_opt.collectives.scratch import batched
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import Attachment, Layout, attach, attachment_of
 from decent_opt.integrations._internal.deepspeed.block_options import buffer_blocks
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part
@@ -38,8 +38,8 @@ from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
 

@@ -32,7 +32,7 @@ from decent_opt.integrations._internal.deepspeed.saved_files import wants_averag
 from decent_opt.integrations._internal.deepspeed.sharded.engine import ShardedEngine
 from decent_opt.integrations._internal.deepspeed.sharding import check_same_slices
 from decent_opt.integrations._internal.distributed import group_size, raise_on_all_ranks
-from decent_opt.worker.base import wait_as_long_as
+from decent_opt.optim.worker import wait_as_long_as
 
 
 def attach_engine(engine: Any, config: DecentConfig) -> None:

@@ -14,7 +14,7 @@ from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCK, BLOCKS
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.allreduce.blocks import BufferBlocks
+    from decent_opt.sparsification.allreduce import BufferBlocks
 
 # The options of `decent_opt_blocks` that belong to `DecentConfig`, and to `BufferBlocks`.
 _CONFIG_OPTIONS = ("tau", "estimator", "seed", "warmup_steps")
@@ -41,7 +41,7 @@ def with_block(source: Source, settings: Mapping[str, Any]) -> Source:
 
 def buffer_blocks(settings: Mapping[str, Any], warmup_steps: int = 0) -> BufferBlocks:
     """Return the options in `decent_opt_blocks` that `DecentConfig` lacks."""
-    from decent_opt.collectives.allreduce.blocks import BufferBlocks  # Reading other configs needs no torch.
+    from decent_opt.sparsification.allreduce import BufferBlocks  # Reading other configs needs no torch.
 
     options = {name: plain_scalar(value) for name, value in settings[BLOCKS].items() if name in _BUFFER_OPTIONS}
     return BufferBlocks(**options, step_offset=-warmup_steps)

@@ -41,9 +41,9 @@ from decent_opt.integrations._internal.deepspeed.replicas import (
     written_by,
 )
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
+from decent_opt.local_steps.state.param_groups import STEP
+from decent_opt.local_steps.state.saved_method import saved_method
 from decent_opt.monitoring.job_times import timed_save
-from decent_opt.state.param_groups import STEP
-from decent_opt.state.saved_method import saved_method
 
 OPTIONS_FILE = "decent_options.json"  # in the checkpoints of `plain_checkpoint.py`
 

@@ -12,13 +12,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from decent_opt.algorithms.adam.detect import LearnsFromAverages
 from decent_opt.compression import make_compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.block_options import stage_of
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.distributed import group_size
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
 from decent_opt.optim import Decentralized
 from decent_opt.topology import make_topology
 

@@ -23,7 +23,6 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._patching import replaced
-from decent_opt.buckets.collectives import average_
 from decent_opt.checkpoint.mixture import needs_average, own_is_wanted, watch
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
@@ -33,11 +32,12 @@ from decent_opt.integrations._internal.deepspeed.gathered_edits import share_eng
 from decent_opt.integrations._internal.deepspeed.master_optimizer import MasterWeightOptimizer
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import disable_grad_sync, enable_grad_sync, scale_first
+from decent_opt.local_steps.local_step import Scaling
+from decent_opt.local_steps.state.param_groups import DUE, ROUND, STEP
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import RoundRecord
-from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.state.param_groups import DUE, ROUND, STEP
-from decent_opt.worker.local_step import Scaling
-from decent_opt.worker.worker import Worker
+from decent_opt.replica.collectives import average_
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 
 class OffloadingOptimizer(Protocol):

@@ -13,7 +13,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.integrations._internal.deepspeed.private_api import instead_of_broadcast
 from decent_opt.integrations._internal.distributed import connected
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 
 @contextmanager

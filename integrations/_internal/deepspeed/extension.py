@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any
 import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
-from decent_opt.collectives.attachment import EngineAdapter, distinct_groups
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.attachment import EngineAdapter, distinct_groups
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.usage import Usage
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 class EngineExtension:

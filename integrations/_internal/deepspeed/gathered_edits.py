@@ -24,13 +24,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._patching import once, patch
-from decent_opt.collectives.allreduce.quantized import BUCKET_BYTES
 from decent_opt.communication import Transport, connect, time_limit
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.exchange.allreduce import BUCKET_BYTES
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part
-from decent_opt.state.checksums import checksums
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.replica.checksums import checksums
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 _RULE = "All ranks must enter GatheredParameters with the same parameters if modifier_rank is set"
 

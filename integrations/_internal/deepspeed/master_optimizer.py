@@ -12,8 +12,8 @@ from typing import Any
 from torch import Tensor
 
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
-from decent_opt.state.param_groups import OURS
-from decent_opt.state.replica import OWN_PREFIX
+from decent_opt.local_steps.state.param_groups import OURS
+from decent_opt.local_steps.state.replica import OWN_PREFIX
 
 # Hyperparameters that are copied from DeepSpeed's optimizer before each step.
 _COPIED_HYPERPARAMETERS = ("lr", "betas")

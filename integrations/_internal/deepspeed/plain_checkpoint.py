@@ -39,7 +39,7 @@ from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing, 
 from decent_opt.integrations._internal.deepspeed.saved_files import saved_replicas
 from decent_opt.integrations._internal.distributed import all_gather_object, raise_on_all_ranks
 from decent_opt.monitoring.job_times import timed_save
-from decent_opt.state.initial_sync import differing
+from decent_opt.replica.initial_sync import differing
 
 
 class PlainCheckpoints:

@@ -22,7 +22,7 @@ from decent_opt.checkpoint.disk_full import DiskFullError, write_together
 from decent_opt.checkpoint.disks import ranks_on_disk
 from decent_opt.communication import control
 from decent_opt.integrations._internal.deepspeed.engine import DecentEngine
-from decent_opt.worker.averaging import averaged_moments
+from decent_opt.local_steps.averages.averaging import averaged_moments
 
 
 @contextmanager

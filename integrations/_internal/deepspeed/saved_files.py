@@ -15,7 +15,7 @@ import torch
 from decent_opt.config.method import SavedMethod, resumes_from_average
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, load_part, parts_in
-from decent_opt.state.saved_method import saved_method
+from decent_opt.local_steps.state.saved_method import saved_method
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from torch import nn
 
 from decent_opt._patching import replaced
-from decent_opt.collectives.sharded.loaded import drop_loaded_shards
 from decent_opt.communication.groups import global_ranks
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.exchange.loaded import drop_loaded_shards
 from decent_opt.integrations._internal.deepspeed.gathered_edits import local_edits
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.integrations._internal.deepspeed.private_api import partition_again

@@ -11,11 +11,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sparse.method import Sparse
-from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.duplicates import duplicates_of_engine
+from decent_opt.sparse.method import Sparse
+from decent_opt.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 
 
 class Engine(Protocol):

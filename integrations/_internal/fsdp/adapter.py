@@ -26,11 +26,11 @@ from torch.distributed.fsdp._fully_shard import _fsdp_param_group
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
 from decent_opt._signatures import signature
-from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, distinct_groups
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.collectives import Collectives
-from decent_opt.collectives.sharded.layout import LayoutCache
-from decent_opt.collectives.sharded.loaded import fill_cache
+from decent_opt.allreduce.sharded.layout import LayoutCache
+from decent_opt.exchange.attachment import Attachment, EngineAdapter, Layout, distinct_groups
+from decent_opt.exchange.loaded import fill_cache
+from decent_opt.exchange.replacements import Replacements
+from decent_opt.exchange.sharded import Collectives
 from decent_opt.integrations._internal.deferred_gradients import Collective, Defer, DeferredGradients, long_links
 from decent_opt.integrations._internal.duplicates import duplicates_of_fsdp2
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
@@ -56,7 +56,7 @@ from decent_opt.integrations._internal.kept_gradients import is_any_gradient_kep
 from decent_opt.monitoring.engine_info import HSDP, EngineInfo
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 _OFFLOADED_COPIES = 3  # of a parameter: its gradient and two moments

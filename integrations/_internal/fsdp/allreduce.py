@@ -23,12 +23,12 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decent_opt._private_api import FSDP_ALLREDUCE
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
-from decent_opt.collectives.attachment import Attachment, attach
 from decent_opt.communication import agreement, connect, control, time_limit
 from decent_opt.config import DecentConfig, Source, resolve, short_repr
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.allreduce import QuantizedAllReduce, method_fingerprint
+from decent_opt.exchange.attachment import Attachment, attach
 from decent_opt.integrations._internal.divergence import DivergenceCheck
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
@@ -46,8 +46,8 @@ from decent_opt.integrations._internal.fsdp.shards import check_parameters
 from decent_opt.integrations._internal.fsdp.slices import shard_positions
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.process import is_decentralized
-from decent_opt.state.ddp_ignored import is_ddp_ignored
-from decent_opt.state.initial_sync import broadcast_differing_
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
 

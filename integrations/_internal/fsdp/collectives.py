@@ -16,9 +16,9 @@ from torch import Tensor
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from decent_opt._patching import replaced
-from decent_opt.collectives.sharded.collectives import Collectives
-from decent_opt.collectives.sharded.fast_path import Sources
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
+from decent_opt.allreduce.sharded.fast_path import Sources
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
+from decent_opt.exchange.sharded import Collectives
 from decent_opt.integrations._internal.deferred_gradients import Defer, DeferredGradients
 from decent_opt.integrations._internal.distributed import DistributedProxy
 from decent_opt.integrations._internal.fsdp.private_api import FSDPParam, FSDPParamGroup

@@ -16,7 +16,7 @@ from decent_opt._private_api import FSDP_ISLANDS
 from decent_opt.communication.gather import broadcast_in_world
 from decent_opt.errors import ConfigError
 from decent_opt.integrations._internal.fsdp.shards import check_parameters
-from decent_opt.state.replica import OWN_PREFIX
+from decent_opt.local_steps.state.replica import OWN_PREFIX
 
 
 class WholeModel:

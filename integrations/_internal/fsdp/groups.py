@@ -24,10 +24,10 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import FSDP, FSDP_LOCAL_STEPS
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import ShardedHosts
 from decent_opt.config import short_repr
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.fsdp.private_api import (
     DDPMeshInfo,
     FSDPMeshInfo,
@@ -36,7 +36,7 @@ from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPState,
     HSDPMeshInfo,
 )
-from decent_opt.state.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, leave_alone
+from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, leave_alone
 
 logger = logging.getLogger(__name__)
 

@@ -26,9 +26,9 @@ from decent_opt.integrations._internal.fsdp.slices import check_same_slices
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.engine_info import HSDP
 from decent_opt.optim import Decentralized
+from decent_opt.optim.allreduce import AllReduceWorker
 from decent_opt.optim.integration import Integration
-from decent_opt.worker.allreduce import AllReduceWorker
-from decent_opt.worker.base import wait_as_long_as
+from decent_opt.optim.worker import wait_as_long_as
 
 logger = logging.getLogger(__name__)
 # torch's elementwise optimizers, which give the same result on shards, and those that need whole parameters.

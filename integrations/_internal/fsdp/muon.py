@@ -27,9 +27,9 @@ from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_MUON
 from decent_opt._warnings import warn_for_job
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.sharded import ShardedCollectives
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups, fsdp_parameters
 from decent_opt.integrations._internal.fsdp.private_api import FSDPParam
 from decent_opt.integrations._internal.fsdp.shards import Shard

@@ -22,9 +22,9 @@ from torch import Tensor
 from torch.distributed.fsdp._fully_shard import _fsdp_collectives
 
 from decent_opt._patching import replaced
-from decent_opt.collectives.attachment import Attachment
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.errors import DecentError
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.integrations._internal.deferred_gradients import (
     Defer,
     all_reduce_,
@@ -38,7 +38,7 @@ from decent_opt.integrations._internal.fsdp.private_api import (
     FSDPParamGroup,
     HSDPMeshInfo,
 )
-from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 
 class QuantizedReplicateGroup:

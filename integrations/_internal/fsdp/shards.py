@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from decent_opt.errors import Unsupported
-from decent_opt.state.ddp_ignored import is_ddp_ignored, leave_alone
-from decent_opt.state.moves import Alias
+from decent_opt.local_steps.state.moves import Alias
+from decent_opt.replica.ddp_ignored import is_ddp_ignored, leave_alone
 
 
 class Shard(Alias):

@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt.communication import Transport, agreement, connect, time_limit
 from decent_opt.integrations._internal.fsdp.groups import fsdp_groups
-from decent_opt.state.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 
 def check_same_slices(model: nn.Module, replicas: dist.ProcessGroup, world: Transport) -> None:

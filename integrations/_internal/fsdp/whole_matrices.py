@@ -22,8 +22,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Shard
 
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.matrix_exchange import (
+from decent_opt.allreduce.sharded.matrix_exchange import (
     CollectiveExchange,
     DirectExchange,
     Owner,
@@ -32,6 +31,7 @@ from decent_opt.collectives.sharded.matrix_exchange import (
     assign_owners,
 )
 from decent_opt.communication.transport import global_rank
+from decent_opt.exchange.sharded import ShardedCollectives
 
 _Exchange = CollectiveExchange | DirectExchange
 

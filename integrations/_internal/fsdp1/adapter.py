@@ -25,13 +25,13 @@ from torch.distributed import fsdp
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
-from decent_opt.collectives.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.collectives import Collectives
-from decent_opt.collectives.sharded.fast_path import Sources
-from decent_opt.collectives.sharded.layout import BufferLayout, LayoutCache
+from decent_opt.allreduce.sharded.fast_path import Sources
+from decent_opt.allreduce.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
+from decent_opt.exchange.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.exchange.replacements import Replacements
+from decent_opt.exchange.sharded import Collectives
 from decent_opt.integrations._internal.deferred_gradients import (
     Collective,
     Defer,
@@ -61,7 +61,7 @@ from decent_opt.integrations._internal.kept_gradients import is_any_gradient_kep
 from decent_opt.monitoring.engine_info import EngineInfo
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 logger = logging.getLogger(__name__)

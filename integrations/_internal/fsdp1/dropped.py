@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 
-from decent_opt.collectives.attachment import Attachment
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.integrations._internal.fsdp1.flat_parameters import has_replaced_parameter
 from decent_opt.integrations._internal.fsdp1.incomplete import IncompleteGradients
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt._private_api import FSDP1_SHARDS
-from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
+from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
 from decent_opt.compression.tiles import Matrix
 
 Parameters = tuple[tuple[int, torch.Size], ...]  # their offsets and shapes

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.layout import BufferLayout
+from decent_opt.allreduce.sharded.layout import BufferLayout
+from decent_opt.exchange.sharded import ShardedCollectives
 from decent_opt.integrations._internal.fsdp1.flat_parameters import trained_keys
 from decent_opt.integrations._internal.fsdp1.grad_access import GradientWatch, can_watch
 

@@ -4,7 +4,7 @@
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression=compression)
 
 In every step, a subset of each gradient is sampled from the seed, the parameter index and the step number, and
-all-reduced as a smaller dense tensor. The algorithm is in `collectives/allreduce/compressed.py`. An all-reduce cannot
+all-reduced as a smaller dense tensor. The algorithm is in `allreduce/compressed.py`. An all-reduce cannot
 sum different subsets, so independent subsets and all other compressors use the all-gather in `gather.py`.
 """
 
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from decent_opt._patching import once
-from decent_opt.collectives.allreduce.compressed import CompressedGradients, Exchange
+from decent_opt.allreduce.compressed import CompressedGradients, Exchange
 from decent_opt.communication import agreement
 from decent_opt.compression import MT19937, CompressorSpec, Layout, RandK, RandomBlocks
 from decent_opt.compression.base import wide

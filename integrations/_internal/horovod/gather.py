@@ -4,7 +4,7 @@
     gather_compressed(optimizer, "sign")                                                       # packed signs
     gather_compressed(optimizer, "random-blocks:unbiased=yes", error_feedback=False)           # independent m/n blocks
 
-The algorithm is in `collectives/allreduce/compressed.py`.
+The algorithm is in `allreduce/compressed.py`.
 
 The optimizer keeps its hooks and its `synchronize`. Horovod starts the exchange of each gradient through one method,
 which is overridden on the optimizer instance. No Horovod code is copied, and no Horovod class is patched.

@@ -11,9 +11,9 @@ from functools import wraps
 from typing import Any
 
 from decent_opt._patching import once, patch_everywhere
-from decent_opt.collectives.sparse.method import wait_for_all_slices
 from decent_opt.errors import PeerLost
 from decent_opt.integrations._internal.horovod.transport import hvd
+from decent_opt.sparse.method import wait_for_all_slices
 
 
 @once

@@ -20,18 +20,18 @@ from decent_opt._patching import once, patch, patch_everywhere
 from decent_opt._private_api import HOROVOD
 from decent_opt._signatures import signature
 from decent_opt.checkpoint.mixture import WatchingIntegration
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig, resolve
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.horovod.quantized import check_optimizer, replace_exchange
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, hvd
+from decent_opt.local_steps.state.param_groups import without_ours
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
 from decent_opt.monitoring.usage import Usage
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import without_ours
 
 
 class MethodCompression:

@@ -20,10 +20,10 @@ import torch
 from torch import Tensor
 
 from decent_opt._private_api import HOROVOD, HOROVOD_OPTIMIZER, check_instance
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.config import DecentConfig
 from decent_opt.config.merge import warn_of_unused_command
 from decent_opt.errors import ConfigError, Unsupported
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.horovod.reducer import TIMEOUT, Reducer
 from decent_opt.integrations._internal.horovod.transport import hvd
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info

@@ -22,20 +22,20 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce, method_fingerprint
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sparse.method import Sparse, wait_for_all_slices
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.errors import PeerLost
+from decent_opt.exchange.allreduce import QuantizedAllReduce, method_fingerprint
 from decent_opt.integrations._internal.horovod.hosts import split_by_host
 from decent_opt.integrations._internal.horovod.in_flight import patch_interruptions
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.integrations._internal.horovod.unnamed import start_naming, stop_naming
+from decent_opt.local_steps.state.replica import describe
 from decent_opt.monitoring import Monitor, RoundRecord
-from decent_opt.state.replica import describe
+from decent_opt.sparse.method import Sparse, wait_for_all_slices
 
 TIMEOUT = 1800.0  # Seconds. Horovod itself waits without a limit.
 

@@ -23,10 +23,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
-from decent_opt.buckets.bucket import bytes_of
 from decent_opt.communication import Traffic, ring_all_reduce_bytes
 from decent_opt.communication.objects import decode, encode
 from decent_opt.errors import ConfigError, PeerLost
+from decent_opt.replica.bucket import bytes_of
 
 try:
     import horovod.torch as hvd

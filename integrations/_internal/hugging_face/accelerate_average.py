@@ -24,8 +24,8 @@ from decent_opt._patching import replaced
 from decent_opt.config.method import warn_of_average
 from decent_opt.integrations._internal.hugging_face.accelerate_allreduce import resume_counters
 from decent_opt.integrations._internal.hugging_face.rank_checkpoints import load_average_of_parts, parts_name
-from decent_opt.state.optimizer_state import without_own_entries
-from decent_opt.state.param_groups import STEP
+from decent_opt.local_steps.state.optimizer_state import without_own_entries
+from decent_opt.local_steps.state.param_groups import STEP
 
 
 class Pair(NamedTuple):

@@ -23,10 +23,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from decent_opt._patching import in_integration, replaced
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import Source
 from decent_opt.config.method import SavedMethod
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.ddp.loaded_state import check_loaded_state
 from decent_opt.integrations._internal.ddp.script_hooks import is_installed, remove_hook
 from decent_opt.integrations._internal.hugging_face.accelerate_average import Pair, loading_average
@@ -35,8 +35,8 @@ from decent_opt.integrations._internal.hugging_face.allreduce import attached_mo
 from decent_opt.integrations._internal.hugging_face.layout import keeps_sharding
 from decent_opt.integrations._internal.hugging_face.method import allreduce_config
 from decent_opt.integrations._internal.hugging_face.run_file import saved_method
+from decent_opt.local_steps.state.saved_method import saved_method as saved_method_of_group
 from decent_opt.monitoring.optimizer_steps import trains
-from decent_opt.state.saved_method import saved_method as saved_method_of_group
 
 _CALLS = "_decent_prepare_calls"  # The attribute of an accelerator that lists its `_Call`s.
 _KEEPS_AVERAGING = "_decent_keeps_averaging"  # Another attribute.

@@ -17,13 +17,13 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.communication import agreement, connect, time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod, SavedMethod
 from decent_opt.errors import Unsupported
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.integrations._internal.ddp.script_hooks import attach_to_ddp, check_reducer
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
@@ -34,15 +34,15 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     is_fsdp1,
     keeps_sharding,
 )
+from decent_opt.local_steps.state.replica import PIPELINE_HINT
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.process import is_decentralized, process
-from decent_opt.state.initial_sync import (
+from decent_opt.replica.initial_sync import (
     check_steps_alone,
     parameters_of,
     replica_fingerprint,
     take_values_of_rank_0,
 )
-from decent_opt.state.replica import PIPELINE_HINT
 
 if TYPE_CHECKING:
     from decent_opt.optim import Decentralized

@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor
 
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
-from decent_opt.state.checksums import checksums
+from decent_opt.replica.checksums import checksums
 
 
 class AveragedView:

@@ -8,8 +8,8 @@ from weakref import ref
 
 from accelerate import Accelerator
 
+from decent_opt.local_steps import scaled_steps
 from decent_opt.optim import Decentralized
-from decent_opt.worker import scaled_steps
 
 
 def clip_for_mean(accelerator: Accelerator, optimizer: Decentralized) -> None:

@@ -8,12 +8,12 @@ from contextlib import closing, nullcontext
 import torch
 from torch import nn
 
-from decent_opt.buckets.bucket import MIXABLE
-from decent_opt.buckets.collectives import average_, broadcast_
 from decent_opt.checkpoint.collect import to_all
 from decent_opt.communication import Transport
 from decent_opt.integrations._internal.hugging_face.averaged_view import fingerprints, values_of
-from decent_opt.worker.worker import Worker
+from decent_opt.local_steps.worker import Worker
+from decent_opt.replica.bucket import MIXABLE
+from decent_opt.replica.collectives import average_, broadcast_
 
 logger = logging.getLogger(__name__)
 

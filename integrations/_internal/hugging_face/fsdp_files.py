@@ -36,8 +36,8 @@ from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP_EXPORT, FSDP_FILES
 from decent_opt.checkpoint.disks import begin_shards
 from decent_opt.checkpoint.unpickling import METADATA
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import control
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.replicas import ranks_sharing
 from decent_opt.integrations._internal.distributed import all_gather_object
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered

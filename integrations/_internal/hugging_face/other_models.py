@@ -9,8 +9,8 @@ from accelerate import Accelerator
 from torch import nn
 from torch.distributed.fsdp import FSDPModule
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.attaching import attach_engine
 from decent_opt.integrations._internal.fallback import is_left_plain
 from decent_opt.integrations._internal.fsdp1 import adapter as fsdp1

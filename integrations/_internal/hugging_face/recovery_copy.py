@@ -31,7 +31,7 @@ from decent_opt.integrations._internal.distributed import raise_on_all_ranks
 from decent_opt.integrations._internal.fsdp.full_model import free_gathered
 from decent_opt.integrations._internal.hugging_face.fsdp_loading import shard_like
 from decent_opt.monitoring.announcements import say
-from decent_opt.state.buffer_rules import persistent_buffers
+from decent_opt.replica.buffer_rules import persistent_buffers
 
 COPY = "recovery"
 _PIECE_BYTES = 2**30  # of a file, and so of the writer's memory

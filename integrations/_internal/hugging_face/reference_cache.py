@@ -17,7 +17,7 @@ from accelerate import PartialState
 
 from decent_opt._patching import after_import, patch, replaced
 from decent_opt.communication.gather import broadcast_in_world, gather_in_group
-from decent_opt.state.checksums import checksums
+from decent_opt.replica.checksums import checksums
 
 
 def share_reference_cache(arguments: Any) -> None:

@@ -9,12 +9,12 @@ import torch
 from accelerate import Accelerator
 
 from decent_opt._compile import untraced
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.usage import Usage
 from decent_opt.optim import Decentralized
-from decent_opt.worker.worker import Worker
 
 
 class RoundMetrics:

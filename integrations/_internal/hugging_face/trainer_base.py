@@ -33,11 +33,11 @@ from decent_opt.integrations._internal.hugging_face.same_schedule import check_s
 from decent_opt.integrations._internal.hugging_face.saving import Saving, written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
+from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.usage import Usage
-from decent_opt.state.buffer_rules import persistent_buffers
-from decent_opt.state.initial_sync import broadcast_differing_
-from decent_opt.worker.worker import Worker
+from decent_opt.replica.buffer_rules import persistent_buffers
+from decent_opt.replica.initial_sync import broadcast_differing_
 
 if TYPE_CHECKING:
     from transformers import Trainer

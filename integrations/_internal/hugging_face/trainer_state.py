@@ -42,9 +42,9 @@ from decent_opt.integrations._internal.hugging_face.token_average import settle_
 from decent_opt.integrations._internal.hugging_face.trainer_base import TrainerHooks
 from decent_opt.integrations._internal.hugging_face.workers import start_workers
 from decent_opt.integrations.ddp import decentralize
+from decent_opt.local_steps.state.param_groups import ROUND, STEP
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.optim import Decentralized
-from decent_opt.state.param_groups import ROUND, STEP
 
 if TYPE_CHECKING:
     from transformers import Trainer

@@ -24,10 +24,10 @@ from torch import Tensor, nn
 
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import PROCESS_GROUPS
-from decent_opt.collectives.sharded.group import ShardGroup, shard_group
-from decent_opt.collectives.sharded.loaded import keep_shards
-from decent_opt.collectives.sharded.memory import MemoryPool
+from decent_opt.allreduce.sharded.group import ShardGroup, shard_group
+from decent_opt.collectives.memory import MemoryPool
 from decent_opt.config.merge import merge
+from decent_opt.exchange.loaded import keep_shards
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.integrations._internal.deepspeed.broadcasts import gather_as_zeros, skip_equal_broadcasts
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part

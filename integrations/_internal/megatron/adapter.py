@@ -23,20 +23,20 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import MEGATRON, check_instance
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import (
+from decent_opt.allreduce.sharded.group import shard_group
+from decent_opt.communication.gather import gather_in_group
+from decent_opt.communication.side_stream import SideWork
+from decent_opt.config import DecentConfig
+from decent_opt.errors import Unsupported
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import (
     Attachment,
     EngineAdapter,
     Layout,
     connect_replicas,
     distinct_groups,
 )
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.group import shard_group
-from decent_opt.communication.gather import gather_in_group
-from decent_opt.communication.side_stream import SideWork
-from decent_opt.config import DecentConfig
-from decent_opt.errors import Unsupported
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.distributed import DistributedProxy, ranks_of
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
@@ -44,7 +44,7 @@ from decent_opt.integrations._internal.megatron.weights import BucketWeights
 from decent_opt.monitoring.engine_info import EngineInfo
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 _STREAM = "Megatron's gradients"

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from torch import Tensor
 
-from decent_opt.collectives.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
+from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
 from decent_opt.compression.tiles import Matrix
 
 

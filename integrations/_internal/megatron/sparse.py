@@ -9,12 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sparse.method import Sparse
-from decent_opt.collectives.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
+from decent_opt.sparse.method import Sparse
+from decent_opt.sparse.public_weights import ONE_PARAMETER, Spans, spans_in
 
 
 def prepare_model(model: Any, buckets: Iterable[Bucket], sparse: Sparse, hooks: Replacements) -> None:

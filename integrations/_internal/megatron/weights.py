@@ -13,10 +13,10 @@ from typing import Any
 
 from torch import Tensor
 
-from decent_opt.collectives.sharded.all_gather import CachedAllGather
-from decent_opt.collectives.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.allreduce.sharded.all_gather import CachedAllGather
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.errors import Disagreement
+from decent_opt.exchange.sharded import Collectives, ShardedCollectives
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 
 

@@ -2,12 +2,12 @@
 
 import torch
 
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient
-from decent_opt.collectives.state import ExchangeState
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient
 from decent_opt.communication import LoopbackTransport, LoopbackWorld, connect
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.testing import run_ranks
 
 TWO_BY_TWO = [[0, 1], [2, 3]]

@@ -3,10 +3,10 @@
 import pytest
 import torch
 
-from decent_opt.collectives.sharded import cache
+from decent_opt.allreduce.sharded import cache
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement, PeerLost
-from tests.collectives.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
+from tests.allreduce.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
 
 NUMEL = 20_001
 

@@ -6,11 +6,11 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.collectives.sharded import cache, fast_path, planned_updates
+from decent_opt.allreduce.sharded import cache, fast_path, planned_updates
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
-from tests.collectives.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
-from tests.collectives.sharded.passes import NUMEL, Layers
+from tests.allreduce.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
+from tests.allreduce.sharded.passes import NUMEL, Layers
 
 
 @pytest.fixture(autouse=True)

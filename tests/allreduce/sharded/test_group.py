@@ -6,13 +6,13 @@ from functools import partial
 import torch
 import torch.distributed as dist
 
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.state import ExchangeState
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.sharded import ShardedCollectives
+from decent_opt.exchange.state import ExchangeState
 from decent_opt.testing import run_ranks
-from tests.collectives.sharded.connected import reduce
+from tests.allreduce.sharded.connected import reduce
 
 
 def connected():

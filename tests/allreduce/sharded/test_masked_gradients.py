@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from tests.collectives.sharded.connected import LAYOUTS, on_hosts, reduce
+from tests.allreduce.sharded.connected import LAYOUTS, on_hosts, reduce
 from tests.helpers.masks import MASKS, zeros_of
 
 SHAPE = (97, 300)  # shards end inside rows

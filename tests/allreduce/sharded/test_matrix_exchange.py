@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from decent_opt.collectives.sharded.matrix_exchange import assign_owners
+from decent_opt.allreduce.sharded.matrix_exchange import assign_owners
 
 
 @pytest.mark.parametrize("groups", [[3], [16], [2, 8]], ids=str)

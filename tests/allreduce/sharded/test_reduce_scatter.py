@@ -6,9 +6,9 @@ import math
 import pytest
 import torch
 
-from decent_opt.collectives.sharded import held, host, messages
-from decent_opt.collectives.sharded.layout import LAYOUTS_PER_GRADIENT, BufferLayout, Gradient, LayoutCache
-from tests.collectives.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
+from decent_opt.allreduce.sharded import held, host, messages
+from decent_opt.allreduce.sharded.layout import LAYOUTS_PER_GRADIENT, BufferLayout, Gradient, LayoutCache
+from tests.allreduce.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts, reduce
 from tests.reference.sharded_collectives import reduce_scatter
 
 SHAPES = {"matrix": (97, 300), "vector": (13,), "skipped": (120, 64)}  # The last micro-batch does not use the third.

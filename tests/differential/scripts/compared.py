@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import harness
 
-from decent_opt.integrations._internal.launcher import comparison, decision
+from decent_opt.launcher import comparison, decision
 
 run = harness.run
 ticks = itertools.count()

@@ -32,7 +32,7 @@ def activate_with_torch() -> None:
         # One of these can be the first to import torch. It is then still incomplete while `_install` runs.
         for name in KERNEL_PATCHES:
             after_import(name, _patch_kernels)
-        after_import("decent_opt.integrations._internal.launcher.fast_network", _fix_bandwidth)
+        after_import("decent_opt.launcher.fast_network", _fix_bandwidth)
 
 
 def after_import(name: str, change: Callable[[ModuleType], None]) -> None:

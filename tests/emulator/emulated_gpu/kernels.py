@@ -27,8 +27,8 @@ _HAVE_STAND_INS = (
     "compression.hadamard",
     "compression.lossless",
     "compression.public_copy",
-    "collectives.allreduce.intra_node",
-    "collectives.sparse.passes",
+    "collectives.intra_node",
+    "sparse.passes",
 )
 _setting = SimpleNamespace(is_real=False, runs_self_tests=False)
 

@@ -136,7 +136,7 @@ def skip_and_schedule_inside_join(rank: int, wrap: bool) -> tuple[Tensor, int]:
     optimizer = decentralize(model, torch.optim.AdamW(model.parameters(), 0.01), bits=4)
     assert optimizer.rounds.transport.timeout == time_limit()
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: numpy.cos(step / 10))
-    with mock.patch("decent_opt.worker.replica_sync.logger") as logger, optimizer.join():
+    with mock.patch("decent_opt.optim.replica_sync.logger") as logger, optimizer.join():
         for step in range((2, 5)[rank]):
             optimizer.zero_grad()
             loss_of(model, rank, step).backward()

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.algorithms.step_scale import FEWEST_COORDINATES
+from decent_opt.local_steps.step_scale import FEWEST_COORDINATES
 from decent_opt.testing import RankPool
 from tests.integrations.ddp.small_ddp import WithLoss, batch, flat
 from tests.integrations.hugging_face.environment import DOCS, side

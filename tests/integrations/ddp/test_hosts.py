@@ -10,8 +10,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import ConfigError
-from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.integrations.ddp import decentralize, host_groups
+from decent_opt.local_steps.messages.message import HEADER_BYTES
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
 from tests.integrations.ddp.host_training import flat, loss_of

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.func import functional_call
 
-from decent_opt.buckets.fused_ops import FEW
 from decent_opt.compression import Key, Layout, make_compressor, row_of
+from decent_opt.local_steps.cpd.fused_ops import FEW
 from decent_opt.topology import make_topology
 from tests.integrations.deepspeed.small_deepspeed import MOMENTUM, PERIOD, Cell, loss, net, sgd
 from tests.reference.compressed import CompressedSimulator

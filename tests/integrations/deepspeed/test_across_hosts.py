@@ -11,10 +11,10 @@ import torch
 import torch.distributed as dist
 
 from decent_opt import ConfigError
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.collectives.sharded.group import ShardGroup, _groups
-from decent_opt.collectives.sharded.host import Host
-from decent_opt.collectives.sharded.outbox import Outbox
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.allreduce.sharded.group import ShardGroup, _groups
+from decent_opt.allreduce.sharded.host import Host
+from decent_opt.allreduce.sharded.outbox import Outbox
 from decent_opt.errors import Disagreement
 from decent_opt.integrations._internal.deepspeed.sharded import adapter
 from decent_opt.monitoring import announcements

@@ -140,7 +140,7 @@ def start(rank: int, stage: int, logs: Path) -> dict[str, Any]:
     from deepspeed import comm
 
     from decent_opt.integrations.deepspeed import initialize
-    from decent_opt.state import initial_sync
+    from decent_opt.replica import initial_sync
 
     small.ready()
     model = Model()

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded import fast_path
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.deepspeed.sharded import adapter
 from tests.helpers.own_layout import assert_same_on_all_ranks, compare_updates, launcher
 from tests.integrations.deepspeed import small_deepspeed as small

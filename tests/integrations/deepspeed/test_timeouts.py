@@ -7,8 +7,8 @@ from unittest import mock
 import pytest
 import torch.distributed as dist
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.communication import time_limit
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations.deepspeed import attach
 from tests.integrations.deepspeed.sharded_engines import build
 

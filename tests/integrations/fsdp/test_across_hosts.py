@@ -16,9 +16,9 @@ from torch.distributed.tensor import Shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from decent_opt import DecentError, checkpoint, decentralize
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Disagreement

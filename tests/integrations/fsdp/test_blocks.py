@@ -13,9 +13,9 @@ from torch import Tensor
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
 from decent_opt import DecentError, checkpoint
-from decent_opt.collectives.allreduce.blocks import BlockAllReduce
 from decent_opt.integrations import fsdp_blocks
 from decent_opt.integrations.fsdp_blocks import ShardedBlocks
+from decent_opt.sparsification.allreduce import BlockAllReduce
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, optimizer_of, rows, sharded, two_by_two, whole

@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import parallelize_module
 from torch.nn.utils import parametrize, prune
 
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp.export import export_for_framework, has_custom_state_dict
 from decent_opt.integrations._internal.hugging_face.fsdp_files import gathered_from_cache
 from decent_opt.integrations.fsdp import export_weights

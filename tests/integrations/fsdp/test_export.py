@@ -10,8 +10,8 @@ from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations.fsdp import export_weights
 from tests.integrations.engines import launcher
 from tests.integrations.fsdp.exported_model import KEPT, Model, build, check_export, train

@@ -18,7 +18,7 @@ from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from decent_opt import decentralize
-from decent_opt.collectives.sharded import matrix_exchange
+from decent_opt.allreduce.sharded import matrix_exchange
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from tests.helpers.combinations import quick

@@ -13,7 +13,7 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import assert_close

@@ -12,7 +12,7 @@ from decent_opt import checkpoint, decentralize
 from decent_opt.checkpoint import parts
 from decent_opt.checkpoint.storage import store
 from decent_opt.optim import WEIGHT_LIKE_STATE
-from decent_opt.state.checksums import checksums, inner_tensors
+from decent_opt.replica.checksums import checksums, inner_tensors
 from tests.integrations.fsdp.small_fsdp import two_by_two
 
 aten = torch.ops.aten

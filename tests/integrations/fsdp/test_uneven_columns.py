@@ -9,8 +9,8 @@ from torch import nn
 from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import Shard
 
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.config import DecentConfig
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.integrations.fsdp import decentralize, export_weights

@@ -14,8 +14,8 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp import MixedPrecision
 from torch.distributed.optim import _apply_optimizer_in_backward
 
-from decent_opt.collectives.attachment import attachment_of
 from decent_opt.errors import Disagreement, PeerLost
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp1 import adapter
 from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import assert_close

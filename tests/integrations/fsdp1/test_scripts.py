@@ -14,10 +14,10 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from torch.distributed.fsdp import MixedPrecision, StateDictType
 
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.collectives.sharded import fast_path
-from decent_opt.collectives.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded import fast_path
+from decent_opt.allreduce.sharded.group import ShardGroup
 from decent_opt.errors import ConfigError, Disagreement
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp1 import adapter
 from decent_opt.monitoring import report
 from decent_opt.testing import RankPool

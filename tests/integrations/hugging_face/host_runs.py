@@ -16,9 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
 from decent_opt import PDSGDM, ConfigError, Disagreement, checkpoint
+from decent_opt.local_steps import hosts
 from decent_opt.recipes.support.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
-from decent_opt.worker import hosts
 from tests.helpers.reports import fresh_reports
 from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2

@@ -13,10 +13,10 @@ from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from decent_opt._patching import revert_patches
-from decent_opt.collectives.attachment import attachment_of
-from decent_opt.integrations._internal.launcher.install import apply_patches
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations.accelerate import prepare
 from decent_opt.integrations.transformers import DecentTrainer
+from decent_opt.launcher.install import apply_patches
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.environment import full_disk
 from tests.integrations.hugging_face.small_trainer import NEW

@@ -3,7 +3,7 @@
 import pytest
 
 from decent_opt import ConfigError, DecentConfig, DecentError
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations._internal.block_files import load_blocks, save_blocks
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE, saved_method
 from decent_opt.testing import run_ranks

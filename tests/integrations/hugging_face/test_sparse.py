@@ -9,7 +9,7 @@ from peft import LoraConfig, get_peft_model
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 
 from decent_opt._patching import revert_patches
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.helpers.own_layout import launcher

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from decent_opt.collectives.attachment import attachment_of
+from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.hugging_face.environment import flat, launched

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_, note_before_step
-from decent_opt.state.nonfinite import clean_state_
+from decent_opt.local_steps.adam.local_correction import correct_second_moment_, note_before_step
+from decent_opt.local_steps.state.nonfinite import clean_state_
 from decent_opt.testing import run_ranks
 
 BETA1, BETA2 = 0.8, 0.95

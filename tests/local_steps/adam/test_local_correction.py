@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized, LocalAdamW
-from decent_opt.algorithms.adam.local_correction import correct_second_moment_
 from decent_opt.errors import ConfigError
 from decent_opt.integrations.ddp import GossipState
+from decent_opt.local_steps.adam.local_correction import correct_second_moment_
 from decent_opt.testing import RankPool, run_ranks
 
 BETA1, BETA2 = 0.8, 0.95

@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from decent_opt import Decentralized
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
+from decent_opt.local_steps.averages import compressed_average
+from decent_opt.local_steps.averages.compressed_average import CompressedAverage, Hinted
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.testing import run_ranks, seeded
-from decent_opt.worker import compressed_average
-from decent_opt.worker.compressed_average import CompressedAverage, Hinted
 
 CPD = {"algorithm": "cpd", "period": 8}
 PAPER = {"algorithm": "cpd-paper"}

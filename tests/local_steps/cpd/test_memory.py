@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.algorithms.cpd_sgdm.gossip import CompressedGossip
-from decent_opt.buckets.compressed import Mixable, cut
 from decent_opt.communication import Traffic
 from decent_opt.compression import Layout, make_compressor
+from decent_opt.local_steps.cpd.bucket import Mixable, cut
+from decent_opt.local_steps.cpd.gossip import CompressedGossip
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once

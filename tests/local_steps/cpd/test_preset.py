@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from decent_opt import CPDSGDM, Decentralized
-from decent_opt.state.param_groups import GAMMA
+from decent_opt.local_steps.state.param_groups import GAMMA
 from decent_opt.testing import run_ranks
 
 PAPER = {"period": 8, "parts": 1, "topology": "ring", "gamma": 0.4}

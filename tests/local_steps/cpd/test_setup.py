@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from decent_opt.algorithms.cpd_sgdm.reference_copies import ModelBuckets
-from decent_opt.buckets import bucket
-from decent_opt.buckets.bucket import Fragment
 from decent_opt.compression import make_compressor
-from decent_opt.state.optimizer_state import CONSENSUS_TERM, COPY, OwnState
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.cpd.reference_copies import ModelBuckets
+from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, OwnState
+from decent_opt.local_steps.state.replica import Replica
+from decent_opt.replica import bucket
+from decent_opt.replica.bucket import Fragment
 
 
 def move(model: nn.Linear, optimizer: torch.optim.Optimizer) -> None:

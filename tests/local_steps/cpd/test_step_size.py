@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch import Tensor
 
+from decent_opt.local_steps.cpd.step_size import BLOCK, AutoGamma, GrowthGuard
 from decent_opt.theory import choco_gamma
-from decent_opt.theory.step_size import BLOCK, AutoGamma, GrowthGuard
 from decent_opt.topology import make_topology
 from tests.reference.compressed import CompressedSimulator
 from tests.reference.rules import SGDM

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
-from decent_opt.buckets import fused_ops
-from decent_opt.buckets.fused_ops import FEW, moves_
+from decent_opt.local_steps.cpd import fused_ops
+from decent_opt.local_steps.cpd.fused_ops import FEW, moves_
 from decent_opt.native import cpu
 from decent_opt.testing import run_ranks
 from tests.helpers.combinations import quick

@@ -11,9 +11,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from decent_opt import DecentError, Decentralized, PeerLost
-from decent_opt.buckets import send_recv
 from decent_opt.communication import distributed
-from decent_opt.state.replica import Replica
+from decent_opt.local_steps.messages import send_recv
+from decent_opt.local_steps.state.replica import Replica
 from decent_opt.testing import RankPool, run_ranks, seeded
 
 STEPS = 9

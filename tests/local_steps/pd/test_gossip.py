@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
-from decent_opt.buckets.collectives import average_, broadcast_
-from decent_opt.buckets.message import HEADER_BYTES
 from decent_opt.communication import connect
+from decent_opt.local_steps.messages.message import HEADER_BYTES
+from decent_opt.local_steps.pd.gossip import PeriodicGossip
+from decent_opt.replica.collectives import average_, broadcast_
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import quick

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from decent_opt.algorithms.pd_sgdm.gossip import PeriodicGossip
 from decent_opt.communication import connect
+from decent_opt.local_steps.pd.gossip import PeriodicGossip
 from decent_opt.testing import RankPool
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import quick

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor
 
 from decent_opt import Decentralized
+from decent_opt.local_steps.state.param_groups import HYPERPARAMETERS, METHOD, OURS, PERIOD, SHOWN, WARMUP
 from decent_opt.optim.multi import together
-from decent_opt.state.param_groups import HYPERPARAMETERS, METHOD, OURS, PERIOD, SHOWN, WARMUP
 from decent_opt.testing import run_ranks
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt import ConfigError, Decentralized, LocalAdamW
-from decent_opt.state.weight_like import WeightLikeState, find_weight_like
+from decent_opt.local_steps.state.weight_like import WeightLikeState, find_weight_like
 from decent_opt.testing import run_ranks
 from tests.helpers.optimizers import Base, ScheduleFree
 
@@ -23,8 +23,8 @@ def parameters() -> list[nn.Parameter]:
 @pytest.fixture
 def try_every_optimizer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make `find_weight_like` run its trial on SGD, Adam and AdamW too, which it normally skips."""
-    monkeypatch.setattr("decent_opt.state.weight_like._KNOWN", ())
-    with mock.patch("decent_opt.state.weight_like._find") as trial:
+    monkeypatch.setattr("decent_opt.local_steps.state.weight_like._KNOWN", ())
+    with mock.patch("decent_opt.local_steps.state.weight_like._find") as trial:
         find_weight_like(torch.optim.AdamW(parameters()))
     trial.assert_called()
 

@@ -16,15 +16,15 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from decent_opt.collectives.attachment import Attachment, Layout
-from decent_opt.collectives.replacements import Replacements
-from decent_opt.collectives.sharded.group import shard_group
-from decent_opt.collectives.sharded.loaded import drop_loaded_shards
+from decent_opt.allreduce.sharded.group import shard_group
 from decent_opt.communication import time_limit
 from decent_opt.communication.groups import set_time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.attachment import Attachment, Layout
+from decent_opt.exchange.loaded import drop_loaded_shards
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, engine_info
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_gradients import Stage2Gradients
 from decent_opt.integrations._internal.deepspeed.sharded.stage2_weights import Stage2Weights
@@ -34,7 +34,7 @@ from decent_opt.integrations._internal.deepspeed.sharded.stage3_weights import c
 from decent_opt.integrations._internal.deepspeed.sharded.whole_gradients import average_gradients
 
 if TYPE_CHECKING:
-    from decent_opt.collectives.sparse.method import Sparse
+    from decent_opt.sparse.method import Sparse
 
 
 logger = logging.getLogger(__name__)

@@ -20,9 +20,9 @@ from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO_CHECKPOINTS
 from decent_opt._signatures import signature
 from decent_opt.checkpoint.disks import fetch_files, files_anywhere
-from decent_opt.collectives.replacements import Replacements
 from decent_opt.communication import control
 from decent_opt.config.method import resolve_method
+from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.checkpoint import OPTIONS_FILE, saved_method_in, tag_of
 from decent_opt.integrations._internal.deepspeed.plain_checkpoint import save_on_all_or_none
 from decent_opt.integrations._internal.deepspeed.repartition import load_host_checkpoints

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 from decent_opt._private_api import ZERO_ACROSS_HOSTS
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
-from decent_opt.collectives.attachment import attach
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.config.method_rules import JOB_OPTIONS
+from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.attachment import attach
 from decent_opt.integrations._internal.deepspeed.checks import check_own_layout
 from decent_opt.integrations._internal.deepspeed.extension import IdenticalReplicas
 from decent_opt.integrations._internal.deepspeed.sharded.adapter import ZeROAdapter

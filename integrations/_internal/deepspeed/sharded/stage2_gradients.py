@@ -17,11 +17,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent_opt._private_api import ZERO2_GRADIENTS
-from decent_opt.collectives.attachment import Attachment
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient, LayoutCache
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sharded.collectives import Collectives
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient, LayoutCache
 from decent_opt.communication.rdma import nccl_may_use_rdma
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.sharded import Collectives
 from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 _PACKED_ELEMENTS = 2**25  # which bounds the copy of a bucket. A larger gradient needs none, unless it is cast.

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import ZERO2_WEIGHTS
-from decent_opt.collectives.sharded.collectives import Collectives, ShardedCollectives
+from decent_opt.exchange.sharded import Collectives, ShardedCollectives
 
 
 class Stage2Weights:

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from decent_opt._private_api import ZERO3_GRADIENTS
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded.group import ShardGroup
-from decent_opt.collectives.sharded.layout import BufferLayout, Gradient, LayoutCache
+from decent_opt.allreduce.sharded.group import ShardGroup
+from decent_opt.allreduce.sharded.layout import BufferLayout, Gradient, LayoutCache
+from decent_opt.exchange.attachment import Attachment
 from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 _REDUCE_SCATTER = "_DeepSpeedZeroOptimizer_Stage3__avg_scatter_grads"

@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from decent_opt._private_api import ZERO3_MUON
-from decent_opt.collectives.attachment import Attachment
-from decent_opt.collectives.sharded.collectives import ShardedCollectives
-from decent_opt.collectives.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
+from decent_opt.allreduce.sharded.matrix_exchange import DirectExchange, Split, Transfer, assign_owners
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.sharded import ShardedCollectives
 
 
 def runs_muon_in_step(engine: Any) -> bool:

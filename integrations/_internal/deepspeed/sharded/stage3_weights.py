@@ -17,13 +17,13 @@ from torch import Tensor
 from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import ZERO3_WEIGHTS
 from decent_opt._signatures import signature
-from decent_opt.collectives.attachment import Attachment
+from decent_opt.allreduce.sharded.cache import CHUNK_BYTES
+from decent_opt.allreduce.sharded.fast_path import Sources
 from decent_opt.collectives.scratch import batched
-from decent_opt.collectives.sharded.cache import CHUNK_BYTES
-from decent_opt.collectives.sharded.collectives import Collectives, ShardedCollectives
-from decent_opt.collectives.sharded.fast_path import Sources
-from decent_opt.collectives.sharded.loaded import fill_cache
 from decent_opt.communication.side_stream import SideWork
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.loaded import fill_cache
+from decent_opt.exchange.sharded import Collectives, ShardedCollectives
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 
 _COLLECTIVES = "decent_collectives"  # An attribute of each parameter, which can be gathered after its engine is gone.

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.allreduce.quantized import QuantizedAllReduce
+from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations._internal.duplicates import duplicates_of_engine
 
 

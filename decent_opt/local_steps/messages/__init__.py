@@ -1,0 +1,1 @@
+"""The messages of a round: their format, their exchange with the neighbors, and their statistics."""

@@ -1,0 +1,1 @@
+"""The cost models behind `decent-opt plan`. Start at `plan.py`."""
