@@ -32,19 +32,21 @@ from decent_opt.checkpoint.mixture import watch
 from decent_opt.communication import DistributedTransport, Hosts, connect, host_groups, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.quantized_mean import QuantizedMean
 from decent_opt.integrations._internal.ddp.hook_state import all_reduced
 from decent_opt.integrations._internal.ddp.integration import DDPIntegration
 from decent_opt.integrations._internal.ddp.pipeline_stages import reject_pipeline_stages
 from decent_opt.local_steps.adam.detect import LearnsFromAverages
-from decent_opt.local_steps.local_step import Scaling, called, closure_in, is_state_probe, with_closure
 from decent_opt.local_steps.state.optimizer_state import for_base, restore_own_entries
 from decent_opt.local_steps.state.param_groups import STEP
 from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor, RoundRecord, engine_info
+from decent_opt.monitoring.optimizer_events import closure_in, with_closure
 from decent_opt.optim import Decentralized
 from decent_opt.optim.multi import CombinedOptimizer, together
 from decent_opt.optim.worker import wait_as_long_as
 from decent_opt.replica.initial_sync import parameters_of
+from decent_opt.replica.optimizer_step import Scaling, called, is_state_probe
 
 __all__ = ["GossipState", "Hosts", "decentralize", "gossip_hook", "host_groups"]
 
@@ -236,7 +238,9 @@ class GossipState:
         if getattr(config, "shard_state", False):  # The script would save only one rank's shard.
             config = ConfigError("shard_state must be False in a training loop without decentralize(), got True.")
         transport = connect(process_group, getattr(config, "timeout", None))
-        self.rounds = _HookWorker(optimizer, config, transport, self.monitor, buffers, module)
+        self.rounds = _HookWorker(
+            optimizer, config, transport, self.monitor, buffers, module, connect_mean=QuantizedMean
+        )
         watch(module, self, "state.rounds")
         self._depth = 0
         self._hidden: AbstractContextManager[None] | None = None

@@ -26,8 +26,8 @@ from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations._internal.ddp.bucket_layout import BucketLayout
 from decent_opt.integrations._internal.ddp.hook_state import GradientHookState
 from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
-from decent_opt.local_steps.state.replica import describe
 from decent_opt.monitoring import RoundRecord
+from decent_opt.replica.fingerprint import describe
 from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks, blocks_config
 from decent_opt.sparsification.estimators import EstimatorName, Memory
 from decent_opt.sparsification.exchange import Aggregation

@@ -12,56 +12,47 @@ import networkx as nx
 import pytest
 
 from decent_opt.local_steps.algorithm import Algorithm
-from tests.helpers.sources import sources
+from tests.helpers.sources import PACKAGE, sources
 
 ROOT = "the package itself"  # `import decent_opt`: its public names, for those who use it as a stranger would
 
-# Low to high. Folders of the same layer do not import each other.
+BASE = "the base"  # `errors.py` and the private modules beside it
+METHODS = {"allreduce", "sparse", "local_steps", "sparsification"}
+
+# Low to high, as in docs/architecture.md. Folders of the same layer do not import each other.
 LAYERS: list[set[str]] = [
-    {"_debug"},
-    {"_version", "_compile", "_exit", "_marker", "_patching", "_signatures", "_warnings", "errors"},
-    {"_private_api", "_upgrades"},
-    {"config", "native"},
-    {"monitoring"},
-    {"topology", "compression", "communication"},
-    {"theory", "buckets"},
-    {"state"},
-    {"sparsification"},
-    {"collectives"},
-    {"algorithms"},
-    {"worker"},
-    {"optim", "simulation"},
-    {"checkpoint", "testing", "islands"},
+    {BASE},
+    {"config"},
+    {"monitoring", "native"},
+    {"communication", "compression", "topology"},
+    {"collectives", "replica", "planner", "theory", "testing"},
+    METHODS,
+    {"exchange", "simulation"},
+    {"optim"},
+    {"checkpoint", "islands"},
     {"integrations"},
+    {"launcher"},
     {ROOT},
     {"recipes"},
     {"cli"},
-    {"probe", "run"},
 ]
 LAYER_OF = {folder: layer for layer, folders in enumerate(LAYERS) for folder in folders}
-# The diagram of docs/architecture.md.
-GROUPS = {
-    "default": {"collectives", "communication", "compression", "config", "integrations", "monitoring", "native"},
-    "local steps": {"algorithms", "buckets", "checkpoint", "islands", "optim", "state", "topology", "worker"},
-    "papers": {"simulation", "sparsification", "theory"},
-    "tools": {"cli", "recipes"},
-}
+SHARED = "the shared modules"  # the files directly in `integrations/_internal/`
 INTEGRATION_LAYERS: list[set[str]] = [
-    {"launcher_state"},
-    {"broadcasts", "distributed", "divergence", "duplicates", "fallback"},
-    {"forward_passes"},
-    {"deferred_gradients", "kept_gradients"},
-    {"ddp", "block_files"},
+    {SHARED},
+    {"ddp"},
     {"fsdp", "fsdp1", "deepspeed", "horovod", "megatron"},
     {"hugging_face", "dispatch"},
-    {"launcher"},
 ]
-ALGORITHMS = ("pd_sgdm", "cpd_sgdm")
+ALGORITHMS = ("pd", "cpd")
 NO_DISTRIBUTED = {"topology", "compression", "errors", "config", "native"}
 
 
 def folder_of(dotted: str) -> str:
-    return dotted.partition(".")[0] or ROOT
+    name = dotted.partition(".")[0]
+    if name in ("probe", "run"):  # the commands for `torchrun -m`
+        return "cli"
+    return BASE if re.fullmatch(r"errors|_[a-z_]*[a-z]", name) else name or ROOT
 
 
 def imports(source: str, module: str, is_package: bool = False) -> Iterator[tuple[int, str]]:
@@ -84,7 +75,7 @@ def violations(source: str, module: str, is_package: bool = False) -> list[str]:
     """Sentences for the imports that go sideways or up, and for torch.distributed where it is not wanted."""
     folder, found = folder_of(module), []
     for line, name in imports(source, module, is_package):
-        if folder in NO_DISTRIBUTED and name.startswith("torch.distributed"):
+        if module.partition(".")[0] in NO_DISTRIBUTED and name.startswith("torch.distributed"):
             found.append(f"{module}:{line}: {folder} imports torch.distributed")
         if name.partition(".")[0] != "decent_opt":
             continue
@@ -104,16 +95,15 @@ def test_a_folder_imports_only_from_lower_layers() -> None:
     assert found == []
 
 
-def test_every_folder_is_in_one_group() -> None:
-    folders = {folder_of(module) for module in sources() if "." in module}
-    assert sorted(folder for group in GROUPS.values() for folder in group) == sorted(folders)
+def test_every_layer_names_only_folders_that_exist() -> None:
+    assert set(map(folder_of, sources())) == set(LAYER_OF)
 
 
 def test_the_lowest_layers_do_not_touch_torch_distributed() -> None:
     found = [
         f"{module}:{node.lineno}"
         for module, path in sources().items()
-        if folder_of(module) in NO_DISTRIBUTED
+        if module.partition(".")[0] in NO_DISTRIBUTED
         for node in ast.walk(ast.parse(path.read_text("utf-8")))
         if isinstance(node, ast.Attribute) and node.attr == "distributed"
     ]
@@ -138,7 +128,7 @@ def integration_of(module: str) -> str:
     """Return a module's entry in `INTEGRATION_LAYERS`. Public modules belong to the folder of their framework."""
     _, name, *rest = module.split(".")
     if name == "_internal":
-        return rest[0]
+        return rest[0] if (PACKAGE / "integrations" / "_internal" / rest[0]).is_dir() else SHARED
     return "hugging_face" if name in ("accelerate", "transformers") else name.partition("_")[0]
 
 
@@ -157,24 +147,23 @@ def test_no_files_import_each_other_in_a_circle() -> None:
     assert [sorted(circle) for circle in circles if len(circle) > 1] == []
 
 
-def test_no_algorithm_imports_another_even_indirectly() -> None:
+@pytest.mark.parametrize("folders", [METHODS, {f"local_steps.{name}" for name in ALGORITHMS}], ids=["all", "local"])
+def test_no_method_imports_another_even_indirectly(folders: set[str]) -> None:
     graph = import_graph()
-    for name in ALGORITHMS:
-        own = [module for module in graph if module.startswith(f"algorithms.{name}.")]
+    for folder in folders:
+        own = [module for module in graph if f"{module}.".startswith(f"{folder}.")]
         reached = {other for module in own for other in nx.descendants(graph, module)}
-        foreign = tuple(f"algorithms.{other}." for other in ALGORITHMS if other != name)
+        foreign = tuple(f"{other}." for other in folders - {folder})
         assert own
-        assert [module for module in reached if module.startswith(foreign)] == []
+        assert [module for module in reached if f"{module}.".startswith(foreign)] == []
 
 
 def test_the_default_path_does_not_depend_on_local_steps() -> None:
     graph = import_graph()
-    default_path = "collectives"
-    own = {module for module in graph if module.startswith(default_path)}
-    reached = {other for module in own for other in nx.descendants(graph, module)} - own
-    local_steps = ("algorithms.", "worker", "optim", "islands", "checkpoint", "simulation")
-    assert "collectives.attachment" in own
-    assert sorted(module for module in reached if module.startswith(local_steps)) == []
+    own = {module for module in graph if folder_of(module) == "exchange"}
+    reached = {other for module in own for other in nx.descendants(graph, module)}
+    assert "exchange.attachment" in own
+    assert not set(map(folder_of, reached)) & {"local_steps", "optim", "islands", "checkpoint", "simulation"}
 
 
 def test_algorithms_derive_from_the_interface_alone_and_nothing_asks_for_their_type() -> None:
@@ -202,10 +191,11 @@ def test_every_folder_with_modules_is_a_package() -> None:
         ("topology.graphs", "from ..optim import PDSGDM", "topology imports optim"),
         ("topology.graphs", "from .. import optim", "topology imports optim"),
         ("topology.graphs", "from decent_opt import compression", "topology imports compression"),
-        ("sparsification.mean", "import decent_opt.local_steps.algorithm", "sparsification imports algorithms"),
+        ("sparsification.mean", "import decent_opt.local_steps.algorithm", "sparsification imports local_steps"),
+        ("allreduce.quantized", "from decent_opt.sparse.method import Sparse", "allreduce imports sparse"),
         ("optim.pdsgdm", "from decent_opt import PDSGDM", f"optim imports {ROOT}"),
         ("integrations.ddp", "from decent_opt.recipes import demo", "integrations imports recipes"),
-        ("errors", "from decent_opt.config import DecentConfig", "errors imports config"),
+        ("errors", "from decent_opt.config import DecentConfig", f"{BASE} imports config"),
         ("", "from decent_opt.cli import app", f"{ROOT} imports cli"),
     ],
 )
@@ -220,7 +210,7 @@ def test_the_check_notices(module: str, source: str, complaint: str) -> None:
     [
         ("optim.pdsgdm", "from decent_opt.optim.decentralized import Decentralized"),
         ("optim.pdsgdm", "from .decentralized import Decentralized"),
-        ("algorithms.base", "from decent_opt.errors import ConfigError\nimport torch.distributed"),
+        ("local_steps.algorithm", "from decent_opt.errors import ConfigError\nimport torch.distributed"),
         ("recipes.demo", "import decent_opt\nfrom decent_opt import PDSGDM"),
         ("cli.doctor", "from decent_opt.testing import run_ranks"),
     ],
@@ -232,8 +222,8 @@ def test_the_check_lets_pass(module: str, source: str) -> None:
 def test_no_further_module_inspects_the_stack_the_heap_or_the_source() -> None:
     """Released behavior needs these. Answer a new ambiguity with an error and an explicit option instead."""
     launcher = ("callers", "optimizers", "running_process", "slurm")
-    allowed = {"worker.local_step", "integrations._internal.fsdp1.grad_access"}
-    allowed |= {f"integrations._internal.launcher.{name}" for name in launcher}
+    allowed = {"replica.optimizer_step", "integrations._internal.fsdp1.grad_access"}
+    allowed |= {f"launcher.{name}" for name in launcher}
     words = (
         r"_getframe|_current_frames|currentframe|inspect\.stack|getsource|linecache|\w+_stack\(frame|gc\.get_(obj|ref)"
     )

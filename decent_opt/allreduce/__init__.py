@@ -1,1 +1,1 @@
-"""Methods that average gradients before the optimizer's step, so that replicas stay identical."""
+"""The default method: the quantized all-reduce of replicas, and the two collectives of sharded models."""

@@ -41,7 +41,7 @@ from decent_opt.communication import Transport, agreement
 from decent_opt.compression import MT19937, CompressorSpec, Key, Layout, make_compressor
 from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.errors import Disagreement
-from decent_opt.local_steps.state.replica import describe
+from decent_opt.replica.fingerprint import describe
 
 logger = logging.getLogger(__name__)
 

@@ -1,1 +1,1 @@
-"""The default method: the quantized all-reduce of replicas, and the two collectives of sharded models."""
+"""The building blocks of `allreduce/`, `sparse/` and m/n blocks: memory, transfers, turns and their meter."""

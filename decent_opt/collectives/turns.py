@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
 from decent_opt.compression.tiles import Matrix
+
+Places = Iterable[tuple[Hashable, Matrix]]
+"""Matrices of a flat buffer, each with a key that identifies it across steps."""
 
 
 class Turn(NamedTuple):

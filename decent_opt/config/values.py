@@ -12,6 +12,7 @@ import numpy as np
 MAX_INTEGER = 10**15
 MAX_PARTS = 64  # Scripts set huge periods to pause the rounds.
 LONGEST_AUTO_PERIOD = 128  # of compressed rounds. Every run with period="auto" starts with it.
+HEADROOM = 0.8  # the share of a step that an overlapped transfer is planned to take, since steps and links vary
 
 PERIOD_SCHEMA = {
     "anyOf": [

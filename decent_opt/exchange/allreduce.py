@@ -1,19 +1,13 @@
-"""The quantized all-reduce: the mean of the workers' gradients at 2 to 4 bits, bit-identical on all ranks.
+"""The all-reduce of a model's replicas, as the engines call it: blocking, queued or in the background.
 
-    1. every worker encodes its gradient and sends each share to that share's reducer      all-to-all
-    2. the reducer decodes the n messages, averages them and encodes the mean
-    3. every worker, including the reducer, decodes the reducers' messages                  all-gather
+It checks that all ranks have the same layout, and passes each buffer to the model's present method:
 
-A worker sends 2 (n - 1) / n messages. Two workers instead swap their messages and both average the two: the same bytes
-with one quantization. If hosts have several ranks, an exact reduce-scatter inside each host comes first, every rank
-runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
+    allreduce    quantizes it                                              `allreduce/quantized.py`
+    sparse       quantizes only its low-rank factors and a slice           `sparse/fresh_and_late.py`
+    blocks       samples m/n blocks of it                                  `sparsification/allreduce.py`
 
-The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
-On a long link, the messages of several buckets travel together (`collectives/transfers.py`).
-
-With `algorithm="blocks"`, the same entry points pass their buffers to `blocks.py` instead. Every integration thus has
-both methods, and a run can change to the method of its checkpoint while it is attached to a model. With `sparse`,
-the steps above cover low-rank factors and slices (`sparse/fresh_and_late.py`).
+Every integration thus has all three, and a run can change to the method of its checkpoint while it is attached to a
+model. On a long link, the messages of several buckets travel together (`collectives/transfers.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +17,6 @@ import logging
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import lru_cache, partial
-from itertools import pairwise
 from numbers import Integral
 from typing import TYPE_CHECKING
 
@@ -33,10 +26,9 @@ from torch import Tensor
 
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
-from decent_opt.allreduce.partition import Partition, chunks, partition
+from decent_opt.allreduce.quantized import QuantizedReduction
 from decent_opt.collectives.flatten import buckets_of, flattened
 from decent_opt.collectives.gradient_access import expecting_access
-from decent_opt.collectives.intra_node import all_gather_, mean_, reduce_scatter_
 from decent_opt.collectives.scratch import Scratch
 from decent_opt.collectives.transfers import Steps, TransferQueue, together
 from decent_opt.communication import Traffic, Transport, agreement
@@ -64,8 +56,6 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BUCKET_BYTES = 25_000_000
-
-_Allocate = Callable[[Tensor, int], Tensor]  # returns bytes on a tensor's device
 
 
 class QuantizedAllReduce:
@@ -122,9 +112,8 @@ class QuantizedAllReduce:
         state.make_blocks = partial(_make_blocks, transport, self.intra_node, self._scratch)
         self._indices: dict[Hashable, int] = {}
         self._check_layout = lru_cache(maxsize=4096)(self._compare_layout)
-        self._partitions = lru_cache(maxsize=4096)(self._make_partitions)
+        self._quantized = QuantizedReduction(transport, self.intra_node, self.meter, self._scratch, bucket_bytes)
         self._devices: set[torch.device] = set()
-        self._exchanges = 0
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._queue = TransferQueue(lambda: transport, self.meter, self._measure_bytes_in_flight())
         self._deferred: Tensor | None = None  # the latest buffer that `start` has left unfinished
@@ -219,7 +208,7 @@ class QuantizedAllReduce:
         """Whether a reduction waits for `finish`. The answer is the same on all ranks."""
         return self._queue.is_busy
 
-    # -- the algorithm -------------------------------------------------------------------------------------------
+    # -- the choice of the method --------------------------------------------------------------------------------
 
     def _average(
         self,
@@ -234,7 +223,7 @@ class QuantizedAllReduce:
         if self.blocks is not None:
             self._average_blocks(self.blocks, buffer, matrices, parameters)
             return
-        parts = self._partitions(matrices, self.bits, buffer.dtype, buffer.device)
+        parts = self._quantized.partitions(matrices, self.bits, buffer.dtype, buffer.device)
         self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
         is_exact = self.state.is_exact
         if schedule is not None and (sparse := self._sparse) is not None:
@@ -251,79 +240,15 @@ class QuantizedAllReduce:
             if is_queued:
                 numel = max(span.stop - span.start for span in part.spans)
                 nbytes = numel * buffer.itemsize if is_exact else numel * self.bits // 8
-                self._queue.add(self._steps(buffer, part, is_exact, _new_bytes), nbytes, buffer.device)
+                self._queue.add(self._quantized.steps(buffer, part, is_exact, _new_bytes), nbytes, buffer.device)
             else:
-                for sends, receives in self._steps(buffer, part, is_exact, self._scratch.take):
+                for sends, receives in self._quantized.steps(buffer, part, is_exact, self._scratch.take):
                     self.meter.send_and_receive(self.transport, dict(sends), dict(receives))
             self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
 
     def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], is_exact: bool) -> Steps:
-        parts = self._partitions(tuple(matrices), self.bits, buffer.dtype, buffer.device)
-        return together(self._steps(buffer, part, is_exact, _new_bytes) for part in parts)
-
-    def _steps(self, buffer: Tensor, part: Partition, is_exact: bool, allocate: _Allocate) -> Steps:
-        if self.intra_node is not None:
-            with self.meter.inside_host():
-                reduce_scatter_(self.intra_node, buffer, part.spans, self._scratch)
-        if is_exact:
-            span = part.spans[0 if self.intra_node is None else self.intra_node.rank]
-            yield from self._average_exactly(buffer[span], allocate)
-        elif self.transport.size == 2:
-            yield from self._swap(buffer, part, allocate)
-        elif self.transport.size > 2:
-            yield from self._reduce_and_gather(buffer, part, allocate)
-        if self.intra_node is not None:
-            with self.meter.inside_host():
-                all_gather_(self.intra_node, buffer, part.spans)
-
-    def _reduce_and_gather(self, buffer: Tensor, part: Partition, allocate: _Allocate) -> Steps:
-        rank = self.transport.rank
-        workers = self.transport.size
-        peers = self._peers
-        # Shares differ by up to a tile, so reducers take turns. The result does not depend on who reduces a share.
-        self._exchanges += 1
-        turn = self._exchanges % workers
-        own_layout = part.shares[(rank + turn) % workers]
-        scratch = allocate(buffer, part.layout.nbytes + workers * own_layout.nbytes)
-        message = scratch[: part.layout.nbytes]
-        shares = [message[part.share_bytes[(reducer + turn) % workers]] for reducer in range(workers)]
-        received = scratch[part.layout.nbytes :].view(workers, own_layout.nbytes)
-
-        # 1.
-        self._encode(buffer, part.layout, message, sender=rank)
-        received[rank] = shares[rank]
-        yield [(peer, shares[peer]) for peer in peers], [(peer, received[peer]) for peer in peers]
-        # 2. The local gradient is no longer needed, so the mean takes its place.
-        self._decode_mean(received, own_layout, buffer)
-        self._encode(buffer, own_layout, shares[rank], sender=workers)
-        # 3.
-        yield [(peer, shares[rank]) for peer in peers], [(peer, shares[peer]) for peer in peers]
-        self._decode_mean(message[None], part.layout, buffer)
-
-    def _swap(self, buffer: Tensor, part: Partition, allocate: _Allocate) -> Steps:
-        rank = self.transport.rank
-        peer = 1 - rank
-        messages = allocate(buffer, 2 * part.layout.nbytes).view(2, part.layout.nbytes)
-        self._encode(buffer, part.layout, messages[rank], sender=rank)
-        yield [(peer, messages[rank])], [(peer, messages[peer])]
-        self._decode_mean(messages, part.layout, buffer)
-
-    def _average_exactly(self, values: Tensor, allocate: _Allocate) -> Steps:
-        workers = self.transport.size
-        peers = self._peers
-        if workers == 2:  # the same bytes in one round trip
-            theirs = allocate(values, values.nbytes).view(values.dtype)
-            yield [(peers[0], values)], [(peers[0], theirs)]
-            mean_(values, theirs[None], self.transport.rank)
-            return
-        cuts = pairwise(len(values) * rank // workers for rank in range(workers + 1))
-        shares = [values[start:stop] for start, stop in cuts]
-        own = shares[self.transport.rank]
-        others = [(peer, shares[peer]) for peer in peers]
-        received = allocate(values, len(peers) * own.nbytes).view(own.dtype).view(len(peers), len(own))
-        yield others, list(zip(peers, received, strict=True))
-        mean_(own, received, self.transport.rank)
-        yield [(peer, own) for peer in peers], others
+        parts = self._quantized.partitions(tuple(matrices), self.bits, buffer.dtype, buffer.device)
+        return together(self._quantized.steps(buffer, part, is_exact, _new_bytes) for part in parts)
 
     def _average_blocks(
         self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
@@ -538,14 +463,6 @@ class QuantizedAllReduce:
         self.use_device(device)
         self.meter.time_on(device, self.transport)
 
-    def _make_partitions(
-        self, matrices: tuple[Matrix, ...], bits: int, dtype: torch.dtype, device: torch.device
-    ) -> list[Partition]:
-        """Divide a layout among the ranks."""
-        host = (0, 1) if self.intra_node is None else (self.intra_node.rank, self.intra_node.size)
-        bands = chunks(matrices, self.bucket_bytes)
-        return [partition(chunk, bits, dtype, self.transport.size, *host) for chunk in bands]
-
     def _average_sparse(self, tensor: Tensor) -> None:
         for level in self.levels:
             # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
@@ -561,14 +478,6 @@ class QuantizedAllReduce:
         self.wait()  # all ranks must send their messages in the same order
         with self.meter.blocking():
             yield
-
-    def _encode(self, buffer: Tensor, layout: hadamard.MessageLayout, message: Tensor, sender: int) -> None:
-        with self.meter.encoding():
-            hadamard.encode(buffer, layout, message, sender)
-
-    def _decode_mean(self, messages: Tensor, layout: hadamard.MessageLayout, buffer: Tensor) -> None:
-        with self.meter.decoding():
-            hadamard.decode_mean(messages, layout, buffer)
 
 
 def method_fingerprint(config: DecentConfig) -> dict[str, str]:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakMethod, ref
@@ -29,7 +28,6 @@ from decent_opt._debug import debug
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.communication import DistributedTransport, Transport, time_limit, votes
 from decent_opt.communication.bandwidth_test import synchronize
-from decent_opt.communication.hosts import consecutive_ranks
 from decent_opt.communication.link_probe import Link
 from decent_opt.communication.loopback import LoopbackTransport
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
@@ -37,6 +35,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import Unsupported
 from decent_opt.exchange.allreduce import QuantizedAllReduce
+from decent_opt.exchange.layout import Layout, connect_replicas, distinct_groups
 from decent_opt.exchange.loaded import drop_loaded_shards
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.exchange.sharded import ShardedCollectives
@@ -61,27 +60,6 @@ class ExchangeObserver(Protocol):
     def begin_reduction(self, attachment: Attachment) -> None: ...
 
     def end_exchange(self, attachment: Attachment) -> None: ...
-
-
-@dataclass(frozen=True)
-class Layout:
-    """How an engine has distributed a model.
-
-    Attributes:
-        modules: The objects by which the engine represents the model, such as its wrappers.
-        ranks: The number of ranks that train the model together.
-        device: The device of the collectives' tensors.
-        shard_groups: The process groups of its all-gathers and reduce-scatters. Those inside a host stay plain.
-        replicas: The process group of its all-reduce, if it has one.
-        reserved_bytes: Host memory that the engine will allocate later, and that the cache must leave free.
-    """
-
-    modules: Sequence[nn.Module]
-    ranks: int
-    device: torch.device
-    shard_groups: Sequence[dist.ProcessGroup] = ()
-    replicas: dist.ProcessGroup | None = None
-    reserved_bytes: int = 0
 
 
 class EngineAdapter(ABC):
@@ -131,8 +109,7 @@ class EngineAdapter(ABC):
 
     def peer_groups(self) -> list[dist.ProcessGroup]:
         """Return process groups that, one after the other, reach all of the model's ranks that the engine knows."""
-        layout = self.layout()
-        return distinct_groups([*layout.shard_groups, *filter(None, [layout.replicas])])
+        return self.layout().groups
 
     def max_over_peers(self, values: list[float]) -> list[float]:
         """Return the elementwise maximum over those ranks. Collective."""
@@ -163,15 +140,6 @@ class ModuleAdapter(EngineAdapter):
 
     def follow_exchanges(self, attachment: Attachment) -> None:
         """The optimizer does."""
-
-
-def distinct_groups(groups: Iterable[dist.ProcessGroup]) -> list[dist.ProcessGroup]:
-    """Return the first group for each set of several ranks."""
-    by_ranks: dict[tuple[int, ...], dist.ProcessGroup] = {}
-    for group in dict.fromkeys(groups):
-        if group.size() > 1:
-            by_ranks.setdefault(tuple(dist.get_process_group_ranks(group)), group)
-    return list(by_ranks.values())
 
 
 def attach(
@@ -245,7 +213,7 @@ class Attachment:
         self.shard_groups = layout.shard_groups
         self.replicas = layout.replicas
         self.replacements = Replacements()
-        self.groups = distinct_groups([*layout.shard_groups, *filter(None, [layout.replicas])])
+        self.groups = layout.groups
         self.step_hooks = Replacements()
         self.observer: ExchangeObserver | None = None
         self.is_retired = False
@@ -570,19 +538,3 @@ def _parameters_of(modules: Sequence[ref[nn.Module]]) -> Iterable[nn.Parameter]:
 
 def _trains_any(modules: Sequence[ref[nn.Module]], optimizer: torch.optim.Optimizer) -> bool:
     return any((module := reference()) is not None and trains(optimizer, module) for reference in modules)
-
-
-def connect_replicas(
-    replicas: dist.ProcessGroup, config: DecentConfig, monitor: Monitor | None = None
-) -> QuantizedAllReduce:
-    """Return the all-reduce over a group that may have only some ranks of each host. Collective over its ranks."""
-    return QuantizedAllReduce.from_config(config, replicas, monitor, _ranks_per_host(replicas, config))
-
-
-def _ranks_per_host(group: dist.ProcessGroup, config: DecentConfig) -> int | None:
-    """Return how many of a group's ranks share a host under the option `host_size`, which counts those of the world."""
-    if not isinstance(config.host_size, int):
-        return None
-    ranks = set(dist.get_process_group_ranks(group))
-    counts = {len(ranks.intersection(host)) for host in consecutive_ranks(config.host_size)} - {0}
-    return counts.pop() if len(counts) == 1 else 1

@@ -26,10 +26,10 @@ from decent_opt.islands.sharded import GatheredModel, ShardedIslandRanks, Sharde
 from decent_opt.islands.state import CHUNK
 from decent_opt.islands.training import IslandTraining
 from decent_opt.local_steps.state.optimizer_state import HasState
-from decent_opt.local_steps.state.replica import describe
 from decent_opt.local_steps.worker import Worker
 from decent_opt.optim import Decentralized
 from decent_opt.optim.worker import BaseWorker
+from decent_opt.replica.fingerprint import describe
 
 logger = logging.getLogger(__name__)
 VARIABLE = MEET

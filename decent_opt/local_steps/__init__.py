@@ -1,1 +1,1 @@
-"""One folder per algorithm, behind the interface in `base.py`. No algorithm imports another."""
+"""The methods with local steps. Start at `worker.py`."""

@@ -49,12 +49,12 @@ from decent_opt.local_steps.state.optimizer_state import OF_ROUNDS, REMAINDER, O
 from decent_opt.local_steps.state.param_groups import DUE, GAMMA, GLOBAL, MATRIX, OUTER, ROUND, STEP, SYNC, period_now
 from decent_opt.local_steps.state.period_fit import fit_in_force
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.local_steps.step_scale import StepScale
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.replica.bucket import Fragment
 from decent_opt.replica.checksums import Checksums
 from decent_opt.replica.collectives import average_
+from decent_opt.replica.transports import Transports
 from decent_opt.topology import Peers, Topology
 
 

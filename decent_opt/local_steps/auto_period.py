@@ -23,15 +23,14 @@ import torch
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.link_probe import LinkProbe, MaxOverRanks, rung
 from decent_opt.config import DecentConfig
-from decent_opt.config.values import LONGEST_AUTO_PERIOD, parts_for, share_of_pace
+from decent_opt.config.values import HEADROOM, LONGEST_AUTO_PERIOD, parts_for, share_of_pace
 from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.local_steps.description import message_bytes
-from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.local_steps.state.param_groups import ROUND, STEP
 from decent_opt.local_steps.state.period_fit import Fit, fit_in_force, write_fit
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.wording import format_seconds
-from decent_opt.planner.hardware import HEADROOM
+from decent_opt.replica.transports import ask_everyone
 
 # The steps from the first round to the first measurement, to the second, and between later ones. The first step is not
 # timed, because it allocates and compiles. The second measurement corrects a choice for which the next two were slow.

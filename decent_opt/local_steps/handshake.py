@@ -18,11 +18,13 @@ from decent_opt.local_steps.algorithm import AlgorithmSetup
 from decent_opt.local_steps.setup import make_setup
 from decent_opt.local_steps.state import param_groups
 from decent_opt.local_steps.state.consistency import digest_of, fingerprint_of
-from decent_opt.local_steps.state.replica import PIPELINE_HINT, Replica, describe
+from decent_opt.local_steps.state.replica import Replica
 from decent_opt.local_steps.state.saved_method import enter_method
-from decent_opt.local_steps.state.sharding import Transports, check_layout
+from decent_opt.local_steps.state.sharding import check_layout
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.fingerprint import PIPELINE_HINT, describe
 from decent_opt.replica.initial_sync import broadcast_differing_, digests
+from decent_opt.replica.transports import Transports
 
 logger = logging.getLogger(__name__)
 

@@ -27,7 +27,6 @@ from decent_opt.local_steps.auto_period import AutoPeriod
 from decent_opt.local_steps.hosts import merge_adam_moments_
 from decent_opt.local_steps.known_updates import Group, Update, known_updates, uses_rate
 from decent_opt.local_steps.mean_gradients import BITS
-from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.local_steps.state.param_groups import STEP, WARMUP
 from decent_opt.local_steps.state.period_fit import follows_rate, is_rate_high, write_rate
 from decent_opt.local_steps.state.replica import OWN_PREFIX
@@ -35,6 +34,7 @@ from decent_opt.local_steps.step_scale import is_rms_due
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.replica.collectives import broadcast_
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.transports import ask_everyone
 from decent_opt.replica.weight_size import weight_sums
 
 _LIMIT = highest_rate(is_sharded=False)

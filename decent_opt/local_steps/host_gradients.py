@@ -30,12 +30,12 @@ from decent_opt._private_api import END_OF_BACKWARD, HOST_GRADIENTS
 from decent_opt.communication import DistributedTransport
 from decent_opt.communication.collective_count import count_collectives, start_counting
 from decent_opt.communication.host_transports import GradientTransport
-from decent_opt.local_steps.local_step import Scaling
 from decent_opt.local_steps.state.next_pass import next_pass_of
 from decent_opt.monitoring.optimizer_events import follow_scalers, scaled_step
 from decent_opt.replica.backward_hooks import add_hook, after_backward, hook_of, remove_hooks, weak_hook
 from decent_opt.replica.bucket import flatten, not_finite
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.optimizer_step import Scaling
 
 logger = logging.getLogger(__name__)
 

@@ -23,14 +23,14 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.presets import CPD_PRESETS
 from decent_opt.errors import ConfigError
 from decent_opt.local_steps.host_gradients import HostGradients
-from decent_opt.local_steps.local_step import Closure, Scaling
 from decent_opt.local_steps.state.param_groups import AUTO, MATRIX, PER_RANK, STEP
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports, needs_closure
 from decent_opt.replica.checksums import checksums
 from decent_opt.replica.collectives import average_, broadcast_
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
 from decent_opt.replica.initial_sync import parameters_of
+from decent_opt.replica.optimizer_step import Closure, Scaling, needs_closure
+from decent_opt.replica.transports import Transports
 from decent_opt.topology import make_topology
 
 logger = logging.getLogger(__name__)

@@ -7,11 +7,8 @@ The mean is used during the warm-up, and whenever a base optimizer that learns f
 from __future__ import annotations
 
 import logging
-import sys
 import time
-import traceback
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -21,105 +18,14 @@ from decent_opt._compile import untraced
 from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam
 from decent_opt.local_steps.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.local_steps.algorithm import Algorithm
-from decent_opt.local_steps.mean_gradients import QuantizedMean, average_gradients_
+from decent_opt.local_steps.mean_gradients import BITS, ConnectMean, GradientMean, average_gradients_
 from decent_opt.local_steps.messages.stats import exact_average_stats
 from decent_opt.local_steps.peer_loss import Surviving, UnevenData
 from decent_opt.local_steps.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.local_steps.state.period_fit import is_rate_high
-from decent_opt.local_steps.state.sharding import needs_closure
+from decent_opt.replica.optimizer_step import Closure, Scaling, called, needs_closure, scaled_step
 
 logger = logging.getLogger(__name__)
-Closure = Callable[[], Any]
-
-
-def called(closure: Closure) -> Closure:
-    """Evaluate a closure now, and return a closure whose first call returns that loss without evaluating again.
-
-    `LocalStep.prepare` needs the gradients before the base optimizer would call the closure.
-    """
-    with torch.enable_grad():
-        losses = [closure()]
-    return lambda: losses.pop() if losses else closure()
-
-
-def closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Closure | None:
-    """Return the closure among the arguments of a step hook, which begin with the optimizer."""
-    closure: Closure | None = args[1] if len(args) > 1 else kwargs.get("closure")
-    return closure if callable(closure) else None
-
-
-def with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Closure) -> Any:
-    """Return the result with which a step pre-hook replaces the closure."""
-    return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, {**kwargs, "closure": closure})
-
-
-@untraced
-def is_state_probe(optimizer: torch.optim.Optimizer, closure: Callable[[], Any] | None) -> bool:
-    """Return whether this call of `step` only creates the optimizer's state, and is not a training step.
-
-    If an optimizer has no state, `get_optimizer_state_dict` and `set_optimizer_state_dict` of
-    torch.distributed.checkpoint step it once, with a learning rate of 0 and zero gradients, on one rank or on all. The
-    first step of a learning rate warm-up on an empty batch looks the same, so this function inspects the call stack.
-    """
-    if closure is not None or optimizer.state:
-        return False
-    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(sys._getframe()))
-    if "torch.distributed.checkpoint.state_dict" not in callers:
-        return False
-    # This check comes last, because reading a learning rate from an accelerator synchronizes with it.
-    rates = [group.get("lr") for group in optimizer.param_groups]
-    return all(lr is not None and not float(lr) for lr in rates)
-
-
-@dataclass
-class Scaling:
-    """The loss scale and the overflow flag that a GradScaler has set for the current step.
-
-    An overflow may occur on one rank only, which must then skip its update but still count the step. If an optimizer
-    has `_step_supports_amp_scaling`, the GradScaler always calls its `step`. Before that it sets `found_inf` on the
-    optimizer, and also `grad_scale` if the gradients are still scaled.
-
-    Attributes:
-        grad_scale: the factor to divide the gradients by; None if they are already unscaled.
-        found_inf: nonzero if a gradient of this rank is not finite; None without a GradScaler.
-    """
-
-    grad_scale: Tensor | None
-    found_inf: Tensor | None
-
-    @classmethod
-    def of(cls, optimizer: torch.optim.Optimizer) -> Scaling:
-        """Read the attributes that the GradScaler has set on an optimizer."""
-        return cls(getattr(optimizer, "grad_scale", None), getattr(optimizer, "found_inf", None))
-
-    @property
-    def overflowed(self) -> bool:
-        """Whether the update must be skipped. This synchronizes with the accelerator, as `GradScaler.step` does."""
-        return self.found_inf is not None and bool(self.found_inf)
-
-    def unscale_(self, parameters: Iterable[Tensor]) -> None:
-        """Divide the gradients by the loss scale in place, unless they are already unscaled."""
-        if self.grad_scale is None:
-            return
-        inverse = self.grad_scale.double().reciprocal().float()
-        for parameter in parameters:
-            if parameter.grad is not None:
-                parameter.grad.mul_(inverse.to(parameter.grad.device))
-        self.grad_scale = None
-
-
-def scaled_step(optimizer: torch.optim.Optimizer, scaling: Scaling, parameters: Iterable[Tensor]) -> Any:
-    """Step an optimizer on gradients that may be scaled, and skip the update if they have overflowed."""
-    if getattr(optimizer, "_step_supports_amp_scaling", False):
-        # Fused optimizers unscale and skip inside their kernel, without a host synchronization.
-        optimizer.grad_scale = scaling.grad_scale  # type: ignore[attr-defined]
-        optimizer.found_inf = scaling.found_inf  # type: ignore[attr-defined]
-        try:
-            return optimizer.step()
-        finally:
-            del optimizer.grad_scale, optimizer.found_inf  # type: ignore[attr-defined]
-    scaling.unscale_(parameters)
-    return None if scaling.overflowed else optimizer.step()
 
 
 class LocalStep:
@@ -129,6 +35,7 @@ class LocalStep:
         learner: the base optimizer if it learns from averaged gradients, else None.
         data: tracks whether any worker still has batches.
         surviving: returns the context that handles the loss of a peer (`Surviving` in `peer_loss.py`).
+        connect_mean: creates the quantized mean.
 
     Attributes:
         workers: returns the number of workers that take steps of their own. Ranks that hold copies of one model must
@@ -136,15 +43,21 @@ class LocalStep:
     """
 
     def __init__(
-        self, algorithm: Algorithm, learner: LearnsFromAverages | None, data: UnevenData, surviving: Surviving
+        self,
+        algorithm: Algorithm,
+        learner: LearnsFromAverages | None,
+        data: UnevenData,
+        surviving: Surviving,
+        connect_mean: ConnectMean,
     ) -> None:
         self.algorithm = algorithm
         self._learner = learner
         self._data = data
         self._surviving = surviving
+        self._connect_mean = connect_mean
         self.workers: Callable[[], float] = lambda: self.algorithm.transports.effective_workers
         self._warned_uncorrected = False
-        self._quantized: QuantizedMean | None = None
+        self._quantized: GradientMean | None = None
 
     @property
     def averages_gradients(self) -> bool:
@@ -164,10 +77,10 @@ class LocalStep:
         return is_rate_high(self.algorithm.optimizer) and not self.averages_gradients
 
     @property
-    def quantized_mean(self) -> QuantizedMean:
+    def quantized_mean(self) -> GradientMean:
         """The all-reduce of those steps. The first use with the present workers is collective."""
         if self._quantized is None or self._quantized.transports != self.algorithm.transports:
-            self._quantized = QuantizedMean(self.algorithm.transports, self.algorithm.bucket_bytes)
+            self._quantized = self._connect_mean(self.algorithm.transports, BITS, self.algorithm.bucket_bytes)
         return self._quantized
 
     def end_learning(self) -> None:

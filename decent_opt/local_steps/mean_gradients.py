@@ -17,51 +17,32 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
 from decent_opt.communication import Transport, global_rank
-from decent_opt.communication.transport import world_of
 from decent_opt.errors import ConfigError
-from decent_opt.exchange.allreduce import QuantizedAllReduce
-from decent_opt.exchange.state import ExchangeState
 from decent_opt.local_steps.adam.detect import LearnsFromAverages
-from decent_opt.local_steps.state.sharding import Transports
-from decent_opt.replica.bucket import not_finite
 from decent_opt.replica.collectives import average_
+from decent_opt.replica.transports import Transports
 
 logger = logging.getLogger(__name__)
 
 BITS = 2
 
 
-class QuantizedMean:
-    """Runs the quantized all-reduce over a worker's transports, on the calling thread. Construction is collective."""
+class GradientMean(Protocol):
+    """A compressed mean over a worker's transports. `exchange/quantized_mean.py` implements it."""
 
-    def __init__(self, transports: Transports, bucket_bytes: int) -> None:
-        self.transports = transports
-        # The ranks of a host divide the messages. The mean of all ranks weights unequal hosts by their ranks.
-        world = world_of(transports.inter_node)
-        host = transports.intra_node if transports.each_holds_all and world is None else None
-        self._allreduce = QuantizedAllReduce(
-            world or transports.inter_node, BITS, intra_node=host, bucket_bytes=bucket_bytes, state=ExchangeState(BITS)
-        )
+    transports: Transports
 
-    def average_(self, gradients: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int:
-        """Replace the gradients with their mean, and return the bytes sent. Collective.
+    def average_(self, gradients: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int: ...
 
-        Args:
-            report: Receives the indices of the gradients that are not finite. This requires a host sync.
-        """
-        if report is not None and gradients:
-            values = [one.coalesce().values() if one.is_sparse else one for one in gradients]
-            report(not_finite(values).nonzero().flatten().tolist())
-        for gradient in gradients:
-            if not gradient.is_sparse:
-                gradient.nan_to_num_(0.0, 0.0, 0.0)
-        self._allreduce.average_([gradient for gradient in gradients if gradient.numel()])
-        return sum(self._allreduce.meter.end_step().traffic.sent.values())
+
+ConnectMean = Callable[[Transports, int, int], GradientMean]
+"""Creates one from the transports, the bits per element and the bytes of a bucket. Collective."""
 
 
 def average_gradients_(
@@ -70,7 +51,7 @@ def average_gradients_(
     bucket_bytes: int,
     found_inf: Tensor | None = None,
     learner: LearnsFromAverages | None = None,
-    quantized: QuantizedMean | None = None,
+    quantized: GradientMean | None = None,
 ) -> tuple[Tensor, int]:
     """Replace the gradients of `parameters` with their mean over all workers. This is a collective operation.
 

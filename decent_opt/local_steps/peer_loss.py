@@ -32,7 +32,7 @@ from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, PeerLost
 from decent_opt.local_steps.algorithm import Algorithm
-from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.replica.transports import Transports
 from decent_opt.topology import Topology
 
 logger = logging.getLogger(__name__)

@@ -16,7 +16,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import wraps
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -26,14 +25,15 @@ from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
 from decent_opt._compile import untraced
-from decent_opt._patching import patch_subclass
 from decent_opt._private_api import SCALED_STEPS
 from decent_opt._warnings import warn_for_job
 from decent_opt.local_steps.known_updates import Group, Update, known_class, uses_rate
-from decent_opt.local_steps.local_step import LocalStep, Scaling, called, closure_in, with_closure
+from decent_opt.local_steps.local_step import LocalStep
 from decent_opt.local_steps.step_scale import StepScale
+from decent_opt.monitoring.optimizer_events import closure_in, with_closure
+from decent_opt.replica.base_step import enclose_base_step, inherits_step
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
-from decent_opt.sparse.optimizers import inherits_step
+from decent_opt.replica.optimizer_step import Scaling, called
 
 logger = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class ScaledSteps:
             base = known_class(optimizer)
             if base is not None and not inherits_step(optimizer, base):
                 _extended.setdefault(optimizer, False)
-                _enclose_base_step(base)
+                enclose_base_step(base, _scale_base_step)
             else:
                 SCALED_STEPS.check()
                 if optimizer not in _owners:
@@ -227,24 +227,16 @@ def _move_hook_last(optimizer: Any) -> None:
         hooks.move_to_end(key)
 
 
-def _enclose_base_step(base: Any) -> None:
-    """Scale each call of a class's `step` by a subclass that extends it. Idempotent."""
-    if getattr(base.step, "is_scaled", False):
-        return
-    is_hooked = getattr(base.step, "hooked", False)  # torch's wrapper runs the script's hooks, so it stays outside.
-    update = base.step.__wrapped__ if is_hooked else base.step
-
-    @wraps(update)
-    def step(*args: Any, **kwargs: Any) -> Any:
-        optimizer = args[0]
-        if type(optimizer) is base or (steps := _enter_base_step(optimizer)) is None:
-            return update(*args, **kwargs)
-        with steps.restoring():
-            args, kwargs = _before_update(optimizer, args, kwargs) or (args, kwargs)
-            return update(*args, **kwargs)
-
-    vars(step).update(is_scaled=True, hooked=is_hooked)
-    patch_subclass("torch.optim.Optimizer", base, "step", Optimizer.profile_hook_step(step) if is_hooked else step)
+def _scale_base_step(
+    base: type[Optimizer], update: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Scale the update of a known `step`, if a subclass has called it."""
+    optimizer = args[0]
+    if type(optimizer) is base or (steps := _enter_base_step(optimizer)) is None:
+        return update(*args, **kwargs)
+    with steps.restoring():
+        args, kwargs = _before_update(optimizer, args, kwargs) or (args, kwargs)
+        return update(*args, **kwargs)
 
 
 @untraced

@@ -10,7 +10,7 @@ from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
 from decent_opt.local_steps.cpd.algorithm import CPDSGDMAlgorithm
 from decent_opt.local_steps.pd.algorithm import PDSGDMAlgorithm
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports
+from decent_opt.replica.transports import Transports
 from decent_opt.topology import make_topology
 from decent_opt.topology.base import WeightedTopology
 

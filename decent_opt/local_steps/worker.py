@@ -3,7 +3,7 @@
 An optimizer step consists of `before_step`, the base optimizer's own step (`local_step.py`) and `after_step`. The last
 counts the step and, when a round is due, lets the algorithm run it (`algorithm.py`). `Decentralized` calls them
 via `run_step`, and `GossipState` from an optimizer's step hooks. Hyperparameters and counters live in the parameter
-groups (`state/param_groups.py`).
+groups (`local_steps/state/param_groups.py`).
 
 Every training step counts: a rank that skips its update after an overflow still joins the round. A step that only
 initializes state does not count. Islands change membership together, before a step, when collective calls such as
@@ -42,7 +42,8 @@ from decent_opt.local_steps.description import adapted, method_of
 from decent_opt.local_steps.handshake import agree, take_values_of_rank_0, warn_about_options
 from decent_opt.local_steps.high_rate import HighRate
 from decent_opt.local_steps.hosts import JOIN, HostWorkers
-from decent_opt.local_steps.local_step import Closure, LocalStep, Scaling, called, is_state_probe
+from decent_opt.local_steps.local_step import LocalStep
+from decent_opt.local_steps.mean_gradients import ConnectMean
 from decent_opt.local_steps.messages.stats import exact_average_stats
 from decent_opt.local_steps.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
 from decent_opt.local_steps.scaled_steps import ScaledSteps, clip_for_mean
@@ -51,14 +52,16 @@ from decent_opt.local_steps.state import param_groups
 from decent_opt.local_steps.state.buffers import NonOptimizedTensors
 from decent_opt.local_steps.state.moves import Placement, follow_aliases
 from decent_opt.local_steps.state.param_groups import DUE, GAMMA, OUTER, PERIOD, ROUND, STEP, WARMUP, round_is_due
-from decent_opt.local_steps.state.replica import Replica, describe
+from decent_opt.local_steps.state.replica import Replica
 from decent_opt.local_steps.state.saved_method import enter_method, saved_method
-from decent_opt.local_steps.state.sharding import ShardedState, Transports, check_part, needs_closure
+from decent_opt.local_steps.state.sharding import ShardedState, check_part
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.description import Method
-from decent_opt.optim.worker import Wrapper
 from decent_opt.replica.collectives import broadcast_
+from decent_opt.replica.fingerprint import describe
 from decent_opt.replica.initial_sync import digests
+from decent_opt.replica.optimizer_step import Closure, Scaling, Wrapper, called, is_state_probe, needs_closure
+from decent_opt.replica.transports import Transports
 from decent_opt.topology import Topology
 
 logger = logging.getLogger(__name__)
@@ -74,11 +77,12 @@ class Worker:
         monitor: receives one record per exchange.
         buffers: used in place of the model's buffers if there is no model.
         model: names the parameters in errors. Its other tensors start equal on all workers, and are averaged if
-            training changes them (`state/buffers.py`).
+            training changes them (`local_steps/state/buffers.py`).
         intra_node: with hosts, the transport to the ranks of this host. `transport` then connects the hosts.
         at_start: `NonOptimizedTensors.at_start` of an optimizer that was copied or unpickled, whose workers may
             already differ. None if the run starts here, from rank 0's values unless `sync_init` is False.
         sharded: whether the ranks of a host hold shards of one replica rather than copies of it.
+        connect_mean: creates the all-reduce with which `high_rate` averages gradients.
 
     Attributes:
         requested: the user's options, without those of a loaded state.
@@ -111,6 +115,8 @@ class Worker:
         intra_node: Transport | None = None,
         at_start: dict[str, int] | None = None,
         sharded: bool = False,
+        *,
+        connect_mean: ConnectMean,
     ) -> None:
         self.optimizer = optimizer
         self.replica = Replica(optimizer, model)
@@ -170,7 +176,7 @@ class Worker:
         if self.config.on_peer_loss == "continue" and not self.alone:
             self.elastic = PeerLossRecovery(self.config, transports, self._regroup_survivors)
         self.data = UnevenData(self.algorithm)
-        self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving)
+        self.local_step = LocalStep(self.algorithm, learner, self.data, self._surviving, connect_mean)
         self.scaled_steps = ScaledSteps(self.local_step)
         self.scaled_steps.attach()
         self.auto_period = AutoPeriod()

@@ -107,9 +107,20 @@ def scaled_step() -> ScaledStep | None:
     return _scaled_step.get()
 
 
+def closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any] | None:
+    """Return the closure among the arguments of a step hook, which begin with the optimizer."""
+    closure = args[1] if len(args) > 1 else kwargs.get("closure")
+    return closure if callable(closure) else None
+
+
+def with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[[], Any]) -> Arguments:
+    """Return the result with which a step pre-hook replaces the closure."""
+    return ((args[0], closure, *args[2:]), kwargs) if len(args) > 1 else (args, kwargs | {"closure": closure})
+
+
 def after_closure(action: Callable[[], None], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Arguments:
     """Run an action now, or return the arguments of a step whose closure runs it."""
-    if (closure := _closure_in(args, kwargs)) is None:
+    if (closure := closure_in(args, kwargs)) is None:
         action()
         return args, kwargs
 
@@ -118,9 +129,7 @@ def after_closure(action: Callable[[], None], args: tuple[Any, ...], kwargs: dic
         action()
         return loss
 
-    if len(args) > 1:
-        return (args[0], compute_gradients, *args[2:]), kwargs
-    return args, kwargs | {"closure": compute_gradients}
+    return with_closure(args, kwargs, compute_gradients)
 
 
 @once
@@ -154,7 +163,7 @@ def _reported(method: Callable[..., Any], event: Event) -> Callable[..., Any]:
 
 
 def _before_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    _notify("before_step", optimizer, _closure_in(args, kwargs) is not None)
+    _notify("before_step", optimizer, closure_in(args, kwargs) is not None)
     if _listeners["before_update"]:
         _follow_updates(optimizer)
 
@@ -185,11 +194,6 @@ def _after_update(optimizer: Optimizer, *_: object) -> None:
 
 def _after_step(optimizer: Optimizer, *_: object) -> None:
     _notify("after_step", optimizer)
-
-
-def _closure_in(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[], Any] | None:
-    closure = args[1] if len(args) > 1 else kwargs.get("closure")
-    return closure if callable(closure) else None
 
 
 def _notify(event: Event, *arguments: object) -> None:

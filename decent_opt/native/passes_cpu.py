@@ -9,8 +9,9 @@ from ctypes import c_float, c_int, c_int64, c_void_p
 import torch
 from torch import Tensor
 
+from decent_opt.config.shares import MAX_RANK
 from decent_opt.native.cpu import kernel
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Slice, slice_table
+from decent_opt.native.passes_table import Bucket, Slice, slice_table
 
 DTYPES = (torch.float32, torch.bfloat16)
 """The dtypes of gradients that the kernels support."""

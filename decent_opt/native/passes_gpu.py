@@ -14,8 +14,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt.config.shares import MAX_RANK
 from decent_opt.native import gpu
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Place, Slice, slice_table
+from decent_opt.native.passes_table import Bucket, Place, Slice, slice_table
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes of gradients that the kernels support."""

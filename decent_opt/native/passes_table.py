@@ -12,7 +12,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-MAX_RANK = 4
+from decent_opt.config.shares import MAX_RANK
+
 RIDGE = 1e-3  # It bounds R if columns of L are nearly parallel, where the rounding of R would be amplified.
 DENSE_SHARE = 0.99  # of nonzeros. Terms that cancel leave fewer zeros.
 FULL_SHARE = 0.6  # Pruning usually masks at least a half. Between two ReLUs, a batch of 8 left a tenth of zeros.

@@ -23,16 +23,17 @@ from decent_opt.communication import agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.exchange.attachment import Attachment, ModuleAdapter
-from decent_opt.local_steps.local_step import Closure, Scaling, is_state_probe, scaled_step
 from decent_opt.local_steps.peer_loss import ElasticGroup
 from decent_opt.local_steps.state.param_groups import HYPERPARAMETERS
-from decent_opt.local_steps.state.replica import describe, mixer_of
-from decent_opt.local_steps.state.sharding import ShardedState, Transports, needs_closure
+from decent_opt.local_steps.state.replica import mixer_of
+from decent_opt.local_steps.state.sharding import ShardedState
 from decent_opt.optim.gradient_exchange import GradientExchange
 from decent_opt.optim.replica_sync import ReplicaSync
-from decent_opt.optim.worker import Wrapper
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.fingerprint import describe
 from decent_opt.replica.initial_sync import COMPARE_EVERY, parameters_of
+from decent_opt.replica.optimizer_step import Closure, Scaling, Wrapper, is_state_probe, needs_closure, scaled_step
+from decent_opt.replica.transports import Transports
 
 # A script's own schedule may keep `warmup_steps` in its groups.
 _KEYS_OF_ROUNDS = {*HYPERPARAMETERS, *HYPERPARAMETERS.values()} - {"warmup_steps"}

@@ -14,6 +14,7 @@ from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method, with_local_steps
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.quantized_mean import QuantizedMean
 from decent_opt.local_steps.state.optimizer_state import apart_from_base
 from decent_opt.local_steps.state.param_groups import ROUND, STEP
 from decent_opt.local_steps.state.saved_method import saved_method
@@ -144,6 +145,7 @@ class ConnectedOptimizer(OptimizerWrapper):
                 intra_node=transports.intra_node,
                 at_start=self._at_start,
                 sharded=transports.sharded,
+                connect_mean=QuantizedMean,
             )
             if isinstance(self._requested, DecentConfig) and not self._requested.has_rounds:
                 # `_config` has the options of one checkpoint, which must not override those of the next.

@@ -22,13 +22,13 @@ from decent_opt.communication import Hosts, SurvivorsTransport, Transport
 from decent_opt.config import DecentConfig, Source, resolve
 from decent_opt.config.method import DEFAULT, SavedMethod
 from decent_opt.errors import ConfigError
-from decent_opt.local_steps.local_step import Closure, Scaling
 from decent_opt.local_steps.state.optimizer_state import BLOCKS, for_base, restore_own_entries, without_own_entries
 from decent_opt.local_steps.state.saved_method import saved_method
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.optim.connection import ConnectedOptimizer, initial_config
 from decent_opt.optim.integration import Integration
 from decent_opt.replica.initial_sync import check_steps_alone
+from decent_opt.replica.optimizer_step import Closure, Scaling
 
 
 class Decentralized(ConnectedOptimizer):

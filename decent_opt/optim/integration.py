@@ -16,12 +16,12 @@ from decent_opt.errors import ConfigError
 from decent_opt.exchange.allreduce import QuantizedAllReduce, method_fingerprint
 from decent_opt.exchange.attachment import Attachment, ModuleAdapter, attach
 from decent_opt.local_steps.adam.detect import LearnsFromAverages
-from decent_opt.local_steps.state.replica import PIPELINE_HINT
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring import Monitor
 from decent_opt.optim.allreduce import AllReduceWorker
 from decent_opt.optim.worker import wait_as_long_as
+from decent_opt.replica.fingerprint import PIPELINE_HINT
 from decent_opt.replica.initial_sync import parameters_of, replica_fingerprint, take_values_of_rank_0
+from decent_opt.replica.transports import Transports
 
 
 class Integration:

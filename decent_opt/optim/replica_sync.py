@@ -17,12 +17,10 @@ from decent_opt.communication import Transport
 from decent_opt.communication.objects import sendable
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.local_steps.averages.averaging import distance, restored
 from decent_opt.local_steps.state.replica import mixer_of
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring.report import RunReport
 from decent_opt.replica.buffer_rules import asked_rule, persistent_buffers
-from decent_opt.replica.collectives import average_, broadcast_
+from decent_opt.replica.collectives import average_, broadcast_, distance, restored
 from decent_opt.replica.initial_sync import (
     COMPARE_EVERY,
     broadcast_differing_,
@@ -31,6 +29,7 @@ from decent_opt.replica.initial_sync import (
     parameters_of,
     shared_parameters,
 )
+from decent_opt.replica.transports import Transports
 
 logger = logging.getLogger(__name__)
 

@@ -4,26 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from typing import Any, ClassVar, Protocol
+from typing import Any, Protocol
 
 import torch
 import torch.distributed as dist
 
 from decent_opt.communication import DistributedTransport, Transport, time_limit
 from decent_opt.config import DecentConfig
-from decent_opt.local_steps.local_step import Closure, Scaling
 from decent_opt.local_steps.peer_loss import ElasticGroup
 from decent_opt.local_steps.state.sharding import ShardedState
-
-
-class Wrapper(Protocol):
-    """An optimizer that the script steps. Several of them may share a worker, and then only the last counts steps."""
-
-    base: torch.optim.Optimizer
-    counts_steps: ClassVar[bool]
-
-    def step(self, closure: Closure | None = None) -> Any: ...
-    def zero_grad(self) -> None: ...
+from decent_opt.replica.optimizer_step import Closure, Scaling, Wrapper
 
 
 class BaseWorker(Protocol):

@@ -17,7 +17,6 @@ LINK_SHARE = 0.87
 # (tutorials.baguasys.com/benchmark, PyTorch-DDP). NCCL_NSOCKS_PERTHREAD and NCCL_SOCKET_NTHREADS can raise it.
 SOCKETS = 2.9e9
 
-HEADROOM = 0.8  # the share of a step that an overlapped transfer is planned to take, since steps and links vary
 
 # Copy throughput in bytes per second. CPU: measured on one core, 5.0 million float32 values in 3.8 ms. GPU: not
 # measured; half of the 600 GB/s memory bandwidth in an A10's data sheet, because a copy reads and writes.

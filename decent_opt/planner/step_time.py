@@ -21,10 +21,10 @@ from decent_opt.communication.link_probe import rung
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, most_slices, weight_share_for
-from decent_opt.config.values import LONGEST_AUTO_PERIOD, share_of_pace
+from decent_opt.config.values import HEADROOM, LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.planner import host_memory, memory, message_sizes
 from decent_opt.planner.collectives import Group, all_reduce
-from decent_opt.planner.hardware import CPU_COPIES, HEADROOM, Link, Processor
+from decent_opt.planner.hardware import CPU_COPIES, Link, Processor
 from decent_opt.planner.job import BFLOAT16, BUCKET, FORWARD, NF4, Job
 from decent_opt.planner.methods import Layout, Method
 

@@ -1,1 +1,1 @@
-"""Flat parameter buckets, their messages, and the collectives that all algorithms share."""
+"""What all methods do with a replica: its flat buckets, checksums, exact collectives and optimizer steps."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -10,10 +11,13 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import DistributedTransport, Transport, ring_all_reduce_bytes
-from decent_opt.communication.host_copy import HostCopy
+from decent_opt.communication.host_copy import HostCopy, return_freed_memory
 from decent_opt.communication.streamed_mean import streamed_means
 from decent_opt.monitoring.progress import Progress
+from decent_opt.monitoring.report import RunReport
 from decent_opt.replica.bucket import MIXABLE, Bucket, bytes_of, indices, make_buckets, not_finite
+
+Remainders = Sequence[Tensor | None]
 
 
 class Averaged(NamedTuple):
@@ -137,3 +141,37 @@ def _scratch(buckets: Sequence[Bucket], dtypes: Sequence[torch.dtype]) -> list[T
         longest[kind] = max(bucket.numel, longest.get(kind, 0))
     shared = {kind: torch.empty(numel, dtype=kind[0], device=kind[1]) for kind, numel in longest.items()}
     return [shared[kind][: bucket.numel] for kind, bucket in zip(kinds, buckets, strict=True)]
+
+
+@contextmanager
+def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
+    """Restore the current values of these tensors at the end of the block. They wait in host memory."""
+    saved = [t.detach().to("cpu" if type(t.detach()) is Tensor else t.device, copy=True) for t in tensors]
+    try:
+        yield
+    finally:
+        with torch.no_grad():
+            for tensor, value in zip(tensors, saved, strict=True):
+                tensor.copy_(value)
+        saved.clear()
+        return_freed_memory()
+
+
+@torch.no_grad()
+def distance(
+    transport: Transport, tensors: Sequence[Tensor], remainders: Remainders, bucket_bytes: int, report: RunReport
+) -> float:
+    """Return the exact consensus distance of these tensors, sqrt((1/n) sum_k ||x_k - xbar||^2).
+
+    This is collective, and costs one all-reduce of the tensors.
+    """
+    square = torch.zeros(1, dtype=torch.float64)
+    for bucket in make_buckets(tensors, bucket_bytes, remainders):
+        values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
+        bucket.read(values)
+        mean = values.clone()
+        report.add_traffic(transport.average_([mean]))
+        square += float(torch.linalg.vector_norm(values.sub_(mean))) ** 2
+    square = square.to(tensors[0].device if tensors else None)
+    transport.average_([square])
+    return float(square.sqrt())

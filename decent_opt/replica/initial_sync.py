@@ -11,12 +11,12 @@ from torch import Tensor, nn
 from decent_opt.communication import Transport, agreement
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
-from decent_opt.local_steps.state.replica import describe, place_in_model
 from decent_opt.replica.bucket import bytes_of
 from decent_opt.replica.buffer_rules import check_patterns
 from decent_opt.replica.checksums import checksums
 from decent_opt.replica.collectives import broadcast_
 from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
+from decent_opt.replica.fingerprint import describe, place_in_model
 
 # Large tensors are compared in pieces of this many elements, so that a new head does not cost a whole flat ZeRO shard.
 _PIECE = 2**22

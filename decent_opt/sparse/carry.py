@@ -19,7 +19,7 @@ change between any two steps. With p = 1, steps 1 and 4 deliver everything.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Sequence, Set
+from collections.abc import Hashable, Sequence, Set
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain, compress
@@ -28,16 +28,13 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.memory import MemoryPool
-from decent_opt.collectives.turns import Turn, is_sliced
+from decent_opt.collectives.turns import Places, Turn, is_sliced
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.shares import owner_spread_for
 from decent_opt.errors import ConfigError
 from decent_opt.native import gpu
-
-Places = Iterable[tuple[Hashable, Matrix]]
-"""Matrices of a flat buffer, each with a key that identifies it across steps."""
 
 
 @dataclass

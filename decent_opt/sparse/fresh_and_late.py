@@ -47,7 +47,8 @@ from decent_opt.communication import Transport
 from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
+from decent_opt.config.shares import MAX_RANK
+from decent_opt.native.passes_table import Bucket, Entry, Slice
 from decent_opt.sparse import low_rank
 from decent_opt.sparse.late_transfers import LateTransfers
 from decent_opt.sparse.passes import Passes, passes_for

@@ -16,7 +16,8 @@ from torch import Tensor
 
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import shares
-from decent_opt.native.passes_table import MAX_RANK, RIDGE
+from decent_opt.config.shares import MAX_RANK
+from decent_opt.native.passes_table import RIDGE
 
 
 def rank_of(matrix: Matrix) -> int:

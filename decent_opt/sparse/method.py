@@ -18,7 +18,7 @@ differ between ranks, and never selects a collective.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Set
 from functools import partial, wraps
 from typing import Any
 from weakref import WeakSet
@@ -32,19 +32,27 @@ from decent_opt._compile import untraced
 from decent_opt._patching import once, patch
 from decent_opt._private_api import SPARSE
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.turns import WHOLE, Turn
+from decent_opt.collectives.turns import WHOLE, Places, Turn
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.shares import MAX_RANK, spread_for, weight_share_for
 from decent_opt.errors import ConfigError
-from decent_opt.monitoring.optimizer_events import Order, follow_scalers, members_of, scaled_step, subscribe
+from decent_opt.monitoring.optimizer_events import (
+    Order,
+    after_closure,
+    follow_scalers,
+    members_of,
+    scaled_step,
+    subscribe,
+)
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import StepCounter
+from decent_opt.replica.base_step import enclose_base_step, inherits_step
 from decent_opt.sparse.auto_share import AutoShare
-from decent_opt.sparse.carry import Carry, Places
+from decent_opt.sparse.carry import Carry
 from decent_opt.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
-from decent_opt.sparse.optimizers import additive_class, follow_base_step, inherits_step, momentum_of
+from decent_opt.sparse.optimizers import additive_class, momentum_of
 from decent_opt.sparse.pattern import StepPattern
 from decent_opt.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
 from decent_opt.sparse.usage import GradientUsage
@@ -197,6 +205,12 @@ class Sparse:
         period = self._current_period()
         is_sliced = self._extend_streaks(keys) and period > 1
         return Turn(self.steps.number % period, period, bool(self.auto)) if is_sliced else WHOLE
+
+    def reserve(
+        self, gradients: Set[Hashable], sent: Places, own: Places, device: torch.device, levels: Sequence[Transport]
+    ) -> None:
+        """Run `Carry.reserve`."""
+        self.carry.reserve(gradients, sent, own, device, levels)
 
     def delay_(self, values: Tensor, places: Places, turn: Turn) -> None:
         """Run `Carry.exchange_`."""
@@ -477,9 +491,21 @@ def _before_update(optimizer: Optimizer, is_in_base_step: bool = False) -> None:
     base = additive_class(optimizer)
     is_additive = base is not None and (is_in_base_step or inherits_step(optimizer, base))
     if base is not None and not is_additive and any(model.sends_weights for model in _all_models()):
-        after = partial(_for_all_models, Sparse.after_update)
-        follow_base_step(base, partial(_before_update, is_in_base_step=True), after)
+        enclose_base_step(base, _follow_base_step)
     _for_all_models(Sparse.before_update, optimizer, is_additive, set())
+
+
+def _follow_base_step(
+    _: type[Optimizer], update: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Any:
+    """Report the update of a known `step`, if a subclass has called it."""
+    optimizer = args[0]
+    if (base := additive_class(optimizer)) is None or inherits_step(optimizer, base):
+        return update(*args, **kwargs)
+    args, kwargs = after_closure(partial(_before_update, optimizer, is_in_base_step=True), args, kwargs)
+    result = update(*args, **kwargs)
+    _for_all_models(Sparse.after_update, optimizer)
+    return result
 
 
 @untraced

@@ -9,8 +9,9 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from decent_opt.config.shares import MAX_RANK
 from decent_opt.native import cpu, gpu, passes_cpu, passes_gpu
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
+from decent_opt.native.passes_table import Bucket, Entry, Slice
 from decent_opt.sparse import passes_reference
 
 

@@ -16,7 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decent_opt.native.passes_table import DENSE_SHARE, FLAGS, FULL_SHARE, GRAMS, MAX_RANK, Bucket, Entry, Slice
+from decent_opt.config.shares import MAX_RANK
+from decent_opt.native.passes_table import DENSE_SHARE, FLAGS, FULL_SHARE, GRAMS, Bucket, Entry, Slice
 from decent_opt.sparse import low_rank
 
 

@@ -31,8 +31,8 @@ from decent_opt.compression.base import nan_unless_finite, wide
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import options_to_save
 from decent_opt.errors import ConfigError
-from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.monitoring import RoundRecord
+from decent_opt.replica.transports import ask_everyone
 from decent_opt.sparsification.concatenated import ConcatenatedSampler
 from decent_opt.sparsification.estimators import EstimatorName, Memory, Piece, make_estimator
 from decent_opt.sparsification.exchange import Aggregation, BlockExchange, check_aggregation

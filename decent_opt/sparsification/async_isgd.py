@@ -38,7 +38,7 @@ from torch.optim.optimizer import ParamsT
 from decent_opt._private_api import BLOCKS
 from decent_opt.communication import Transport, agreement, connect
 from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.local_steps.state.replica import describe
+from decent_opt.replica.fingerprint import describe
 from decent_opt.sparsification import BlockSampler
 from decent_opt.theory import late_weight
 

@@ -7,8 +7,9 @@ import torch
 from emulated_gpu.activation import is_active
 from emulated_gpu.checks import counted
 
+from decent_opt.config.shares import MAX_RANK
 from decent_opt.native import passes_gpu
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry
+from decent_opt.native.passes_table import Bucket, Entry
 from decent_opt.sparse import passes, passes_reference
 from tests.gpu.real_kernels import DEVICE
 from tests.gpu.real_kernels import real_kernels as real_kernels

@@ -27,7 +27,8 @@ from itertools import accumulate
 import torch.distributed as dist
 
 from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart
-from decent_opt.exchange.attachment import EngineAdapter, Layout
+from decent_opt.exchange.attachment import EngineAdapter
+from decent_opt.exchange.layout import Layout
 from decent_opt.integrations._internal.forward_passes import follow_forward_passes
 from decent_opt.monitoring.engine_info import EngineInfo
 

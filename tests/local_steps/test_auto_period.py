@@ -18,6 +18,7 @@ from decent_opt import ConfigError, DecentConfig, Decentralized, LocalAdamW
 from decent_opt.communication import link_probe
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.compression import make_compressor
+from decent_opt.exchange.quantized_mean import QuantizedMean
 from decent_opt.local_steps import auto_period
 from decent_opt.local_steps.auto_period import GAP, Times, fit_period
 from decent_opt.local_steps.cpd import codec_time
@@ -307,7 +308,14 @@ def test_all_ranks_of_all_hosts_have_the_period_of_the_slowest_link(link, sharde
         optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(SIZE // 256, 256))], lr=0.1)
         transports = {"transport": LoopbackTransport(across[place], host)}
         transports["intra_node"] = LoopbackTransport(inside[host], place)
-        worker = Worker(optimizer, DecentConfig(algorithm="cpd"), monitor=Monitor(), sharded=sharded, **transports)
+        worker = Worker(
+            optimizer,
+            DecentConfig(algorithm="cpd"),
+            monitor=Monitor(),
+            sharded=sharded,
+            connect_mean=QuantizedMean,
+            **transports,
+        )
         world.transfer, world.latency, world.codec = 10 if rank == 3 else 0.1, 0.0, 0.0
         for world.now in range(0, 3):
             worker.before_step()

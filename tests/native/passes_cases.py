@@ -6,7 +6,8 @@ import math
 
 import torch
 
-from decent_opt.native.passes_table import MAX_RANK, Bucket, Entry, Slice
+from decent_opt.config.shares import MAX_RANK
+from decent_opt.native.passes_table import Bucket, Entry, Slice
 from decent_opt.sparse import passes_reference
 
 CPU = torch.device("cpu")

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from benchmarks import jsonl, sparse_plan
-from decent_opt.config import DecentConfig, shares
+from decent_opt.config import DecentConfig
 from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.planner import message_sizes
 from decent_opt.planner.extra_steps import steps_factor
@@ -56,8 +56,7 @@ def test_replicas_send_the_planned_bytes(hosts: int, period: int, lora: int, ran
     assert planned == pytest.approx(sum(sent) / hosts, rel=0.08)  # The planner does not know each matrix's shape.
 
 
-def test_the_planner_knows_the_highest_rank_and_the_bands() -> None:
-    assert shares.MAX_RANK == fresh_and_late.MAX_RANK
+def test_the_planner_knows_the_bands() -> None:
     assert message_sizes.BAND_ELEMENTS == fresh_and_late.MAX_ELEMENTS
 
 

@@ -17,6 +17,7 @@ from decent_opt.communication import connect
 from decent_opt.communication.loopback import LoopbackTransport, LoopbackWorld
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.quantized_mean import QuantizedMean
 from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import Monitor
 from decent_opt.testing import run_ranks, seeded
@@ -129,6 +130,7 @@ def two_hosts(rank: int, inside: list[LoopbackWorld], across: list[LoopbackWorld
         Monitor(),
         model=model,
         intra_node=LoopbackTransport(inside[host], place),
+        connect_mean=QuantizedMean,
     )
     for step in range(3):
         rounds.before_step()
@@ -174,7 +176,7 @@ def without_a_model(rank: int) -> tuple[Tensor, Tensor]:
     buffers = {"norm.running_mean": torch.zeros(2), "codes": torch.zeros(2)}
     optimizer = torch.optim.SGD([nn.Parameter(torch.zeros(2))], lr=0.1)
     config = DecentConfig(algorithm="onebit", buffers={"codes": "broadcast"})
-    rounds = Worker(optimizer, config, connect(), Monitor(), buffers)
+    rounds = Worker(optimizer, config, connect(), Monitor(), buffers, connect_mean=QuantizedMean)
     buffers["norm.running_mean"] += rank
     buffers["codes"] += 0.5 + rank
     rounds.consensus_()

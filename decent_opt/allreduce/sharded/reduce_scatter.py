@@ -18,11 +18,11 @@ and for an engine that can take its results later, messages go through a queue i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence, Set
 from contextlib import nullcontext
 from functools import partial
 from itertools import groupby
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
@@ -35,27 +35,49 @@ from decent_opt.allreduce.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.allreduce.sharded.messages import Batch
 from decent_opt.allreduce.sharded.schedule import Schedule, Section
 from decent_opt.collectives.memory import MemoryPool
+from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.transfers import Steps, TransferQueue
-from decent_opt.collectives.turns import WHOLE, Turn
+from decent_opt.collectives.turns import WHOLE, Places, Turn
+from decent_opt.communication import Transport
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.communication.survey import measure_round_trip
 from decent_opt.communication.transfer_sizes import bytes_in_flight
-from decent_opt.exchange.state import ExchangeState
 
 Messages = Iterable[tuple[Batch, Tensor]]
+
+
+class Slicing(Protocol):
+    """Selects the slices that are sent, and delays the others. `Sparse` implements it, and documents its members."""
+
+    def reserve(
+        self, gradients: Set[Hashable], sent: Places, own: Places, device: torch.device, levels: Sequence[Transport]
+    ) -> None: ...
+    def turn(self, keys: Iterable[Hashable]) -> Turn: ...
+    def delay_(self, values: Tensor, places: Places, turn: Turn) -> None: ...
+    def spread_(self, values: Tensor, places: Places, turn: Turn) -> None: ...
+
+
+class Quantization(Protocol):
+    """How gradients are sent now, which a checkpoint may change. `ExchangeState` implements and documents it."""
+
+    bits: int
+    lossless: bool
+    meter: Meter
+
+    @property
+    def is_exact(self) -> bool: ...
+    @property
+    def sparse(self) -> Slicing | None: ...
 
 
 class QuantizedReduceScatter:
     """The reduce-scatter over one group, and its held gradients. Construction is collective.
 
-    Args:
-        state: Provides the number of bits, which a checkpoint may change, and the meter.
-
     Attributes:
         is_long_link: Whether it pays to combine transfers. The value is the same on all ranks.
     """
 
-    def __init__(self, group: ShardGroup, memory: MemoryPool, state: ExchangeState) -> None:
+    def __init__(self, group: ShardGroup, memory: MemoryPool, state: Quantization) -> None:
         self._group = group
         self._state = state
         self._meter = state.meter
@@ -108,7 +130,7 @@ class QuantizedReduceScatter:
         if (sparse := self._state.sparse) is not None:
             sent = (place for batch in schedule.outgoing for place in batch.places())
             own = (place for one in schedule.exchanges if one.incoming is not None for place in one.incoming.places())
-            sparse.carry.reserve(layout.by_key.keys(), sent, own, device, [group.control])
+            sparse.reserve(layout.by_key.keys(), sent, own, device, [group.control])
         hold = hold and self._held.can_hold(layout, schedule.outgoing, device, self._state.lossless)
         if buffer.dtype == torch.float16 and scale != 1:  # The sum could overflow where the mean does not.
             buffer.mul_(scale)

@@ -62,7 +62,7 @@ def always_updates(optimizer: torch.optim.Optimizer) -> bool:
     while step is not None:
         # `functools.wraps` copies `__module__`, so only the globals tell where a function was defined.
         module = getattr(step, "__globals__", {}).get("__name__", "")
-        if not module.startswith(("torch.", "deepspeed.", "decent_opt.local_steps.scaled_steps")):
+        if not module.startswith(("torch.", "deepspeed.", "decent_opt.replica.base_step")):
             return False
         step = getattr(step, "__wrapped__", None)
     return True

@@ -1,1 +1,1 @@
-"""One worker's side of training: the schedule of steps and rounds, exact averages, clipping and peer loss."""
+"""The average of the workers' replicas, exact or compressed, for evaluations, saves and resumed runs."""

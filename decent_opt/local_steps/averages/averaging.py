@@ -10,7 +10,6 @@ import torch
 from torch import Tensor
 
 from decent_opt.communication import Transport
-from decent_opt.communication.host_copy import return_freed_memory
 from decent_opt.communication.transport import world_of
 from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.local_steps.averages.compressed_average import CompressedAverage, Hinted
@@ -18,12 +17,9 @@ from decent_opt.local_steps.peer_loss import Surviving
 from decent_opt.local_steps.state import outer_momentum
 from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.local_steps.state.sharding import ShardedState
-from decent_opt.monitoring.report import RunReport
-from decent_opt.replica.bucket import flatten, make_buckets
+from decent_opt.replica.bucket import flatten
 from decent_opt.replica.checksums import checksums
-from decent_opt.replica.collectives import average_, broadcast_
-
-Remainders = Sequence[Tensor | None]
+from decent_opt.replica.collectives import Remainders, average_, broadcast_, distance, restored
 
 _SMALL_TENSOR = 256  # elements; it would mostly be padding
 _SMALL_MODEL = 2**14  # elements; it arrives before the round trips of a compressed average would end
@@ -211,37 +207,3 @@ def averaged_moments(algorithm: Algorithm, moments: Sequence[Tensor]) -> Iterato
             )
         algorithm.monitor.report.add_traffic(sent)
         yield
-
-
-@contextmanager
-def restored(tensors: Sequence[Tensor]) -> Iterator[None]:
-    """Restore the current values of these tensors at the end of the block. They wait in host memory."""
-    saved = [t.detach().to("cpu" if type(t.detach()) is Tensor else t.device, copy=True) for t in tensors]
-    try:
-        yield
-    finally:
-        with torch.no_grad():
-            for tensor, value in zip(tensors, saved, strict=True):
-                tensor.copy_(value)
-        saved.clear()
-        return_freed_memory()
-
-
-@torch.no_grad()
-def distance(
-    transport: Transport, tensors: Sequence[Tensor], remainders: Remainders, bucket_bytes: int, report: RunReport
-) -> float:
-    """Return the exact consensus distance of these tensors, sqrt((1/n) sum_k ||x_k - xbar||^2).
-
-    This is collective, and costs one all-reduce of the tensors.
-    """
-    square = torch.zeros(1, dtype=torch.float64)
-    for bucket in make_buckets(tensors, bucket_bytes, remainders):
-        values = torch.empty(bucket.numel, dtype=bucket.compute_dtype, device=bucket.device)
-        bucket.read(values)
-        mean = values.clone()
-        report.add_traffic(transport.average_([mean]))
-        square += float(torch.linalg.vector_norm(values.sub_(mean))) ** 2
-    square = square.to(tensors[0].device if tensors else None)
-    transport.average_([square])
-    return float(square.sqrt())

@@ -44,10 +44,10 @@ from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
 from decent_opt.local_steps.state.param_groups import GAMMA, OUTER, period_now
 from decent_opt.local_steps.state.period_fit import fit_in_force
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.local_steps.step_scale import StepScale
 from decent_opt.monitoring import Monitor
 from decent_opt.replica.checksums import Checksums
+from decent_opt.replica.transports import Transports
 from decent_opt.theory import stale_gamma
 from decent_opt.topology import Peers, Topology
 

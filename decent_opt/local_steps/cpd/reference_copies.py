@@ -30,14 +30,13 @@ from decent_opt.local_steps.cpd.bucket import BucketState, Mixable, cut, restart
 from decent_opt.local_steps.cpd.fused_ops import has_sign_kernels
 from decent_opt.local_steps.cpd.step_size import GrowthGuard
 from decent_opt.local_steps.messages.stats import RoundStats
-from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.local_steps.state.extremes import with_huge_entries
 from decent_opt.local_steps.state.nonfinite import restore_from_copies_
 from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, REMAINDER
 from decent_opt.local_steps.state.param_groups import DRAWS, GAMMA, MATRIX, in_force
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.replica.bucket import Fragment, flatten, not_finite
+from decent_opt.replica.transports import Transports, ask_everyone
 
 logger = logging.getLogger(__name__)
 

@@ -26,10 +26,10 @@ from decent_opt.local_steps.pd.gossip import HostGossip, OverlappedGossip, Perio
 from decent_opt.local_steps.state.buffers import NonOptimizedTensors
 from decent_opt.local_steps.state.param_groups import DUE, GAMMA, ROUND, STEP
 from decent_opt.local_steps.state.replica import Replica
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring import Monitor
 from decent_opt.replica.bucket import Fragment
 from decent_opt.replica.checksums import Checksums
+from decent_opt.replica.transports import Transports
 from decent_opt.theory.consensus import late_gamma
 from decent_opt.topology import Peers, Topology
 

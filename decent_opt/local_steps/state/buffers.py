@@ -20,13 +20,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt.communication import Transport
 from decent_opt.config import BufferRule, short_repr
 from decent_opt.errors import ConfigError
-from decent_opt.local_steps.state.consistency import ask_everyone
 from decent_opt.local_steps.state.replica import Replica, mixer_of
 from decent_opt.replica.bucket import MIXABLE
 from decent_opt.replica.buffer_rules import asked_rule, check_patterns, persistent_buffers, rule_by_values
 from decent_opt.replica.checksums import Checksums, MemoryRanges, checksums
 from decent_opt.replica.collectives import average_, broadcast_
 from decent_opt.replica.ddp_ignored import ddp_ignored_tensors
+from decent_opt.replica.transports import ask_everyone
 
 logger = logging.getLogger(__name__)
 

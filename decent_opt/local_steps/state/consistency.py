@@ -13,13 +13,12 @@ from typing import Any
 from torch import Tensor
 
 from decent_opt.communication import Transport, agreement
-from decent_opt.communication.transport import world_of
 from decent_opt.compression import Compressor
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.local_steps.messages.message import all_compare
 from decent_opt.local_steps.state.param_groups import AUTO, HYPERPARAMETERS
-from decent_opt.local_steps.state.replica import describe
+from decent_opt.replica.fingerprint import describe
 from decent_opt.topology import Peers, Topology
 
 # The options in every fingerprint.
@@ -68,26 +67,6 @@ def digest_of(topology: Topology) -> str:
     """Return the topology's name followed by a six-digit hash of its mixing matrices."""
     matrices = b"".join(topology.matrix(r).tobytes() for r in range(topology.period))
     return f"{topology.name} (matrices {hashlib.sha256(matrices).hexdigest()[:6]})"
-
-
-def ask_everyone(item: object, inter_node: Transport, intra_node: Transport | None) -> list[object]:
-    """Gather a small item from every rank, in the same order on all ranks.
-
-    This is a collective call, first across hosts and then within each host. The ranks of a host run rounds together, so
-    they must base decisions on the same answers, not only on those of their counterparts on other hosts.
-
-    Args:
-        item: This rank's contribution.
-        inter_node: The transport to this rank's counterparts on other hosts.
-        intra_node: The transport to the other ranks of this host, or None if each host has one rank.
-    """
-    if (world := world_of(inter_node)) is not None:
-        return world.gather(item)
-    answers = inter_node.gather(item)
-    if intra_node is None:
-        return answers
-    by_local_rank = intra_node.gather(answers)
-    return [answer for rank_answers in by_local_rank for answer in rank_answers]
 
 
 class LastMixed:

@@ -23,8 +23,8 @@ from decent_opt.communication import Transport
 from decent_opt.errors import ConfigError
 from decent_opt.local_steps.state.param_groups import KEEPERS
 from decent_opt.local_steps.state.weight_like import WeightLikeState, find_weight_like, fits, near
-from decent_opt.replica.bucket import check_mixable
 from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
+from decent_opt.replica.fingerprint import place_in_model
 
 logger = logging.getLogger(__name__)
 
@@ -37,11 +37,6 @@ By default, `weight_like.py` detects these keys. If the detection is wrong or in
 wrapping the optimizer: `WEIGHT_LIKE_STATE["MyOptimizer"] = ("z",)`.
 """
 
-PIPELINE_HINT = (
-    ". If ranks train different parts of a model, as pipeline stages do, group those that train the same part: "
-    "process_group=dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])[0], for two stages on two ranks each"
-)
-"""The advice for ranks whose parameters, or whose `place_in_model`, differ."""
 
 _mixers: WeakIdKeyDictionary = WeakIdKeyDictionary()
 _turns = count()
@@ -309,37 +304,3 @@ def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | 
         WEIGHT_LIKE_STATE[kind.__name__] for kind in type(optimizer).__mro__ if kind.__name__ in WEIGHT_LIKE_STATE
     ]
     return WeightLikeState(tuple(chain(*registered))) if registered else find_weight_like(optimizer)
-
-
-def place_in_model(model: torch.nn.Module | None) -> dict[str, str]:
-    """Return a fingerprint of the module attributes that indicate a position, such as `layer_idx` in transformers.
-
-    Pipeline stages often have identical shapes but must not be mixed with each other.
-    """
-    found: dict[str, str] = {}
-    if model is None:
-        return found
-    for name, module in model.named_modules():
-        places = {key: value for key, value in vars(module).items() if "layer" in key or "stage" in key}
-        if places and not all(map(is_ddp_ignored, module.parameters())):
-            found |= {f"{name}.{key} = {value}": "it" for key, value in places.items() if type(value) is int}
-    return found
-
-
-def describe(tensors: dict[str, Tensor]) -> dict[str, str]:
-    """Return a fingerprint with one line per tensor: its shape, dtype, memory order and `requires_grad`.
-
-    Raises:
-        ConfigError: If a trainable tensor cannot be averaged. The message names the tensor.
-    """
-    lines = {}
-    for name, tensor in tensors.items():
-        if tensor.requires_grad:
-            check_mixable(tensor, name)
-        order = sorted(range(tensor.dim()), key=lambda d: tensor.stride(d), reverse=True)
-        memory = "" if order == sorted(order) else f", memory order {order}"
-        dtype = str(tensor.dtype).removeprefix("torch.")
-        lines[f"parameter {name}"] = (
-            f"shape {tuple(tensor.shape)}, dtype {dtype}{memory}, requires_grad {tensor.requires_grad}"
-        )
-    return lines

@@ -1,4 +1,4 @@
-"""Layouts of a replica over the ranks of a host (one rank, copies or shards), and sharding of optimizer state.
+"""The option `shard_state`, and the checks of the options that concern the ranks of a host.
 
 With `shard_state`, the ranks of a host divide the optimizer state and the rounds among themselves, as in ZeRO stage 1
 (arXiv 1910.02054). Every rank of the host has the whole model and the same gradients. Each parameter has
@@ -16,69 +16,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence, Sized
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from decent_opt._signatures import signature
 from decent_opt.communication import Transport
-from decent_opt.communication.transport import senders_of, weights_of, world_of
+from decent_opt.communication.transport import world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
 from decent_opt.local_steps.state.param_groups import KEEPERS, SHARD
 from decent_opt.local_steps.state.replica import Replica
 from decent_opt.replica.collectives import broadcast_
 from decent_opt.replica.initial_sync import parameters_of
-
-
-class Transports(NamedTuple):
-    """A worker's transports, and the layout of its replica over the ranks of its host.
-
-    Attributes:
-        inter_node: The transport to the workers that this one mixes with.
-        intra_node: The transport to the other ranks of this host, or None if ranks are not grouped into hosts.
-        sharded: Whether the ranks of a host hold shards of one replica instead of copies of it.
-        shard_state: Whether they hold copies, and each rank steps and mixes only a subset of the parameters.
-    """
-
-    inter_node: Transport
-    intra_node: Transport | None = None
-    sharded: bool = False
-    shard_state: bool = False
-
-    @property
-    def have_copies(self) -> bool:
-        """Whether the ranks of a host hold identical copies of the replica."""
-        return self.intra_node is not None and not self.sharded
-
-    @property
-    def shards(self) -> Transport | None:
-        """The transport to the ranks that step and mix the other shards of this replica, or None if there are none."""
-        return self.intra_node if self.sharded or self.shard_state else None
-
-    @property
-    def each_holds_all(self) -> bool:
-        """Whether there are hosts, and each of their ranks updates and exchanges the whole replica."""
-        return self.intra_node is not None and self.shards is None
-
-    @property
-    def senders(self) -> int:
-        """The number of ranks that divide a worker's messages among them: all that the smallest host has."""
-        if self.intra_node is None or not self.each_holds_all:
-            return 1
-        return senders_of(self.inter_node, self.intra_node)
-
-    @property
-    def effective_workers(self) -> float:
-        """The factor by which the workers' weighted mean has less variance than one of them; n with equal weights."""
-        weights = weights_of(self.inter_node)
-        return sum(weights) ** 2 / sum(weight**2 for weight in weights)
-
-    def is_sharded_over(self, size: int | str | None) -> bool:
-        """Return whether a `host_size` or `shard_group_size` only describes the shards that the replica already has."""
-        return self.sharded and size in ("auto", "host", 1 if self.intra_node is None else self.intra_node.size)
+from decent_opt.replica.optimizer_step import needs_closure
+from decent_opt.replica.transports import Transports
 
 
 def check_layout(config: DecentConfig, replica: Replica, transports: Transports) -> None:
@@ -120,12 +73,6 @@ def check_part(state: Sized, groups: Sequence[dict[str, Any]], transports: Trans
             "shard_state. Every rank must save its own shard. decent_opt.checkpoint does that, and loads the shards "
             "in any layout."
         )
-
-
-def needs_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """Return whether an optimizer's `step` requires a closure, as that of LBFGS does."""
-    closure = signature(optimizer.step).parameters.get("closure")
-    return closure is not None and closure.default is closure.empty
 
 
 class ShardedState:

@@ -19,11 +19,11 @@ from decent_opt.integrations._internal.ddp.script_hooks import (
     plain_scale_of,
     warn_if_hook_is_lost,
 )
-from decent_opt.local_steps.state.sharding import Transports
 from decent_opt.monitoring import Monitor
 from decent_opt.optim.allreduce import AllReduceWorker
 from decent_opt.optim.integration import Integration
 from decent_opt.optim.worker import wait_as_long_as
+from decent_opt.replica.transports import Transports
 
 
 class DDPIntegration(Integration):

@@ -17,7 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from decent_opt.communication.votes import Polls
 from decent_opt.errors import ConfigError
-from decent_opt.local_steps.state.replica import PIPELINE_HINT
+from decent_opt.replica.fingerprint import PIPELINE_HINT
 
 _TOPIC = "input without a gradient"
 

@@ -25,15 +25,8 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.exchange.allreduce import QuantizedAllReduce
-from decent_opt.exchange.attachment import (
-    Attachment,
-    Connect,
-    EngineAdapter,
-    Layout,
-    ModuleAdapter,
-    attach,
-    attachment_of,
-)
+from decent_opt.exchange.attachment import Attachment, Connect, EngineAdapter, ModuleAdapter, attach, attachment_of
+from decent_opt.exchange.layout import Layout
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
 from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook

@@ -27,7 +27,8 @@ from decent_opt.compression.tiles import Matrix, matrices_of_slice
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.exchange.allreduce import QuantizedAllReduce
-from decent_opt.exchange.attachment import Attachment, Layout, attach, attachment_of
+from decent_opt.exchange.attachment import Attachment, attach, attachment_of
+from decent_opt.exchange.layout import Layout
 from decent_opt.integrations._internal.deepspeed.block_options import buffer_blocks
 from decent_opt.integrations._internal.deepspeed.config_guard import BLOCKS
 from decent_opt.integrations._internal.deepspeed.equal_start import local_parameters, local_part

@@ -26,18 +26,19 @@ from decent_opt._patching import replaced
 from decent_opt.checkpoint.mixture import needs_average, own_is_wanted, watch
 from decent_opt.communication import Transport, agreement, ring_all_reduce_bytes
 from decent_opt.config import DecentConfig
+from decent_opt.exchange.quantized_mean import QuantizedMean
 from decent_opt.integrations._internal.deepspeed.equal_start import local_part, untrained_parameters
 from decent_opt.integrations._internal.deepspeed.extension import EngineExtension
 from decent_opt.integrations._internal.deepspeed.gathered_edits import share_engine_edits
 from decent_opt.integrations._internal.deepspeed.master_optimizer import MasterWeightOptimizer
 from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import disable_grad_sync, enable_grad_sync, scale_first
-from decent_opt.local_steps.local_step import Scaling
 from decent_opt.local_steps.state.param_groups import DUE, ROUND, STEP
 from decent_opt.local_steps.worker import Worker
 from decent_opt.monitoring import RoundRecord
 from decent_opt.replica.collectives import average_
 from decent_opt.replica.initial_sync import broadcast_differing_
+from decent_opt.replica.optimizer_step import Scaling
 
 
 class OffloadingOptimizer(Protocol):
@@ -89,6 +90,7 @@ class DecentEngine(EngineExtension):
             transport,
             self.monitor,
             self._buffers,
+            connect_mean=QuantizedMean,
         )
         self.rounds.replica.weights = lambda: [(local_part(p), p.requires_grad) for p in engine.module.parameters()]
         if masters.shares:

@@ -10,7 +10,8 @@ import torch.distributed as dist
 from torch.utils.data import DistributedSampler
 
 from decent_opt.config import DecentConfig
-from decent_opt.exchange.attachment import EngineAdapter, distinct_groups
+from decent_opt.exchange.attachment import EngineAdapter
+from decent_opt.exchange.layout import distinct_groups
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.init import ShardGroups
 from decent_opt.monitoring import Monitor, RoundRecord

@@ -27,7 +27,8 @@ from decent_opt._patching import once, patch
 from decent_opt._private_api import FSDP_ALLREDUCE, FSDP_COLLECTIVES
 from decent_opt._signatures import signature
 from decent_opt.allreduce.sharded.layout import LayoutCache
-from decent_opt.exchange.attachment import Attachment, EngineAdapter, Layout, distinct_groups
+from decent_opt.exchange.attachment import Attachment, EngineAdapter
+from decent_opt.exchange.layout import Layout, distinct_groups
 from decent_opt.exchange.loaded import fill_cache
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.exchange.sharded import Collectives

@@ -29,7 +29,8 @@ from decent_opt.allreduce.sharded.fast_path import Sources
 from decent_opt.allreduce.sharded.layout import BufferLayout, LayoutCache
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
-from decent_opt.exchange.attachment import Attachment, EngineAdapter, Layout, attach, attachment_of
+from decent_opt.exchange.attachment import Attachment, EngineAdapter, attach, attachment_of
+from decent_opt.exchange.layout import Layout
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.exchange.sharded import Collectives
 from decent_opt.integrations._internal.deferred_gradients import (

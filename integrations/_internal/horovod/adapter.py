@@ -10,7 +10,8 @@ from typing import Any
 
 import torch
 
-from decent_opt.exchange.attachment import Attachment, EngineAdapter, Layout
+from decent_opt.exchange.attachment import Attachment, EngineAdapter
+from decent_opt.exchange.layout import Layout
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.horovod.quantized import replace_exchange
 from decent_opt.integrations._internal.horovod.transport import hvd

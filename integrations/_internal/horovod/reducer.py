@@ -33,8 +33,8 @@ from decent_opt.integrations._internal.horovod.hosts import split_by_host
 from decent_opt.integrations._internal.horovod.in_flight import patch_interruptions
 from decent_opt.integrations._internal.horovod.transport import HorovodTransport, ProcessSet, hvd
 from decent_opt.integrations._internal.horovod.unnamed import start_naming, stop_naming
-from decent_opt.local_steps.state.replica import describe
 from decent_opt.monitoring import Monitor, RoundRecord
+from decent_opt.replica.fingerprint import describe
 from decent_opt.sparse.method import Sparse, wait_for_all_slices
 
 TIMEOUT = 1800.0  # Seconds. Horovod itself waits without a limit.

@@ -34,9 +34,9 @@ from decent_opt.integrations._internal.hugging_face.layout import (
     is_fsdp1,
     keeps_sharding,
 )
-from decent_opt.local_steps.state.replica import PIPELINE_HINT
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.process import is_decentralized, process
+from decent_opt.replica.fingerprint import PIPELINE_HINT
 from decent_opt.replica.initial_sync import (
     check_steps_alone,
     parameters_of,

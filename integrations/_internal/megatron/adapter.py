@@ -29,13 +29,8 @@ from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
 from decent_opt.errors import Unsupported
 from decent_opt.exchange.allreduce import QuantizedAllReduce
-from decent_opt.exchange.attachment import (
-    Attachment,
-    EngineAdapter,
-    Layout,
-    connect_replicas,
-    distinct_groups,
-)
+from decent_opt.exchange.attachment import Attachment, EngineAdapter
+from decent_opt.exchange.layout import Layout, connect_replicas, distinct_groups
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.distributed import DistributedProxy, ranks_of
 from decent_opt.integrations._internal.duplicates import unmarked_parameters

@@ -22,7 +22,8 @@ from decent_opt.communication.groups import set_time_limit
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.errors import ConfigError
-from decent_opt.exchange.attachment import Attachment, Layout
+from decent_opt.exchange.attachment import Attachment
+from decent_opt.exchange.layout import Layout
 from decent_opt.exchange.loaded import drop_loaded_shards
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.deepspeed.extension import DeepSpeedAdapter, engine_info
