@@ -1,4 +1,9 @@
-"""The options of a run: `DecentConfig`, its sources, and options that follow a name ("torus:4x8")."""
+"""The options of a run: `DecentConfig`, its sources, and options that follow a name ("torus:4x8").
+
+A run's method is one frozen `DecentConfig`: a name, the values of its preset, and the user's options on top. `merge`
+builds it from all sources, and `resolve_method` replaces it only for a run that continues a checkpoint. With local
+steps, it is stored whole in the parameter groups, so a saved run keeps its preset even if a later release changes that.
+"""
 
 from decent_opt.config.fields import DecentConfig, Source
 from decent_opt.config.merge import resolve as resolve

@@ -1,8 +1,8 @@
 """The collectives of one sharded model, for each process group that its framework uses.
 
 Meshes, shards, optimizer state and checkpoints stay as the script made them. A framework's adapter passes only its
-all-gathers (`all_gather.py`) and reduce-scatters (`reduce_scatter.py`) through here. Every weight has one owner, so
-nothing can diverge, and nothing needs to be saved. NCCL is called in program order, never from a thread.
+all-gathers and reduce-scatters (`allreduce/sharded/`) through here. Every weight has one owner, so nothing can diverge,
+and nothing needs to be saved. NCCL is called in program order, never from a thread.
 """
 
 from __future__ import annotations

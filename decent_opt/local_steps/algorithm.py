@@ -1,6 +1,6 @@
 """The interface between a worker and its algorithm, and the parts of a round that all algorithms share.
 
-The worker (`local_steps/worker.py`) decides when something happens, and the algorithm decides what is sent:
+The worker (`worker.py`) decides when something happens, and the algorithm decides what is sent:
 
     run_round                  when a round is due; it calls `exchange`, or takes an exact average instead
     finish_round               before anything that needs the result of an overlapped round
@@ -11,7 +11,7 @@ Every algorithm follows these rules:
 
 * A round has two phases. The first encodes and sends the messages, and the second waits for them and applies them.
   Training may continue in between. Blocking PD-SGDM rounds process one bucket at a time to limit memory.
-* Each bucket is one uint8 message per peer, with a header that the receiver checks (`local_steps/messages/message.py`).
+* Each bucket is one uint8 message per peer, with a header that the receiver checks (`messages/message.py`).
 * State is stored where torch expects it, under keys that start with `decent_`: options and counters in `param_groups`,
   and tensors in `optimizer.state[param]`.
 * State tensors are created no earlier than the first step. `torch.distributed.checkpoint` initializes an optimizer only

@@ -3,6 +3,8 @@
 `Decentralized` wraps any torch optimizer; `PDSGDM`, `CPDSGDM` and `LocalAdamW` are built on it. `AsynchronousISGD`,
 `IASGD` and `ISAGA` do not gossip: they train with gradients that are sparsified to m/n blocks. `proximal` adds a
 proximal step to any torch optimizer.
+
+`connection.py` gives the wrapper its worker: that of `local_steps/`, or `allreduce.py` if gradients are averaged.
 """
 
 from decent_opt.local_steps.state.replica import WEIGHT_LIKE_STATE

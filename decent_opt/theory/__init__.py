@@ -5,8 +5,6 @@
 * `choco_gamma` and `choco_rate` are the consensus step size and rate of Choco-Gossip. `stale_gamma` is the step size
   for public copies that are one round old.
 * `blocks` has the step sizes of the m/n block methods, and `asynchronous` those of asynchronous ISGD.
-
-The other modules are internal: the planner's cost model, and the rules that adjust gamma during training.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Adapters that pass the collectives of an ordinary ZeRO engine through `collectives/sharded`; see `engine.py`."""
+"""Adapters that pass the collectives of an ordinary ZeRO engine through `allreduce/sharded`; see `engine.py`."""
