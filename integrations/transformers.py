@@ -27,7 +27,7 @@ from decent_opt._private_api import TRANSFORMERS
 from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.manifest import MANIFEST
 from decent_opt.config import Source
-from decent_opt.config.layers import Layer, Layers, Priority, name_source, spell_source
+from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
 from decent_opt.integrations._internal.hugging_face.fsdp_by_host import install_mesh
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
@@ -254,7 +254,9 @@ def _source(argument: Source, args: object) -> Layers | None:
     layers = []
     if argument is not None:
         layers.append(Layer(Priority.SCRIPT, f"decent_opt={spell_source(argument)}", argument))
-    if (flag := getattr(args, "decent_opt", None)) is not None:
+    if (named := getattr(args, "decent_opt_source", None)) is not None:  # A recipe's, which may be in its job file.
+        layers += named.items
+    elif (flag := getattr(args, "decent_opt", None)) is not None:
         shown = shlex.quote(flag) if isinstance(flag, str) else spell_source(flag)
-        layers.append(Layer(Priority.FLAG, name_source(flag, f"--decent_opt {shown}"), flag))
+        layers.append(Layer(Priority.FLAG, f"--decent_opt {shown}", flag))
     return Layers(tuple(layers)) if layers else None

@@ -45,7 +45,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
     """Fine-tune the model and save it, or its adapters, in the output folder. All ranks must call this."""
     tokenizer, train_set, test_set = load_inputs(settings, arguments, partial(load_data, convert=to_preference))
 
-    enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
+    enable(arguments.decent_opt_source)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
 
     model = load_model(settings, arguments)
     # With adapters, the reference is the model without them. Precomputing uses the untrained model, except with FSDP.

@@ -44,7 +44,7 @@ def train(settings: Settings, arguments: Arguments) -> None:
     """Fine-tune the model and save it, or its adapters, in the output folder. All ranks must call this."""
     tokenizer, train_set, test_set = load_inputs(settings, arguments, load_data)
 
-    enable(arguments.decent_opt)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
+    enable(arguments.decent_opt_source)  # (*) It must precede `from_pretrained`, which shards the model under ZeRO-3.
 
     model = load_model(settings, arguments)
     arguments.model_init_kwargs = None  # They have been applied, but TRL would warn that it ignores them.

@@ -17,7 +17,6 @@ from decent_opt.config.sources import OFF, VARIABLE, is_off, short_repr
 
 # DeepSpeed forwards names that start with PYTHON. The value is in base64, because launchers paste it into commands.
 INHERITED = "PYTHON_DECENT_OPT_OPTIONS"
-_origin: list[object] = [None, ""]
 
 
 class Priority(IntEnum):
@@ -70,16 +69,6 @@ def as_layers(source: object) -> Layers:
     if isinstance(source, Layers):
         return source
     return Layers(() if source is None else (Layer(Priority.SCRIPT, f"config={spell_source(source)}", source),))
-
-
-def set_origin(source: object, name: str) -> None:
-    """Record what the user calls a source that a recipe passes on, such as a key of its job file."""
-    _origin[:] = source, name
-
-
-def name_source(source: object, default: str) -> str:
-    """Return the name that `set_origin` has recorded for this very object, or else `default`."""
-    return str(_origin[1]) if source is _origin[0] else default
 
 
 def spell_source(source: object) -> str:

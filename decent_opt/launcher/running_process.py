@@ -24,7 +24,7 @@ import torch.distributed as dist
 from decent_opt._marker import MARKER
 from decent_opt._patching import TARGETS, once
 from decent_opt.config import DecentConfig, Source
-from decent_opt.config.layers import Layer, Priority, export_layers, name_source, process_layers, spell_source
+from decent_opt.config.layers import Layer, Layers, Priority, export_layers, process_layers, spell_source
 from decent_opt.config.merge import merge, merge_layers
 from decent_opt.config.sources import OFF, is_off
 from decent_opt.config.switches import Switch, why_off
@@ -52,17 +52,17 @@ _WRAPPERS = {
 
 def enable_here(config: Source) -> None:
     """Implement `decent_opt.enable`. Nothing has changed if it raises `ConfigError`."""
-    if Switch.DISABLE.is_on or config is None:
+    own = None if config is None else _as_layer(config)
+    if Switch.DISABLE.is_on or own is None:
         if setting := why_off():
             tell_off(setting)
             return
-    elif is_off(config):
-        _switch_off(name_source(config, f"decent_opt.enable({OFF!r})"))
+    elif is_off(own.source):
+        _switch_off(own.name)
         return
     layers = process_layers()
-    if config is not None:  # It replaces the config of an earlier call, which is no conflict.
-        layers = [layer for layer in layers if layer.priority is not Priority.ENABLE]
-        layers.append(Layer(Priority.ENABLE, name_source(config, f"decent_opt.enable({spell_source(config)})"), config))
+    if own is not None:  # It replaces the config of an earlier call, which is no conflict.
+        layers = [*(layer for layer in layers if layer.priority is not Priority.ENABLE), own]
     layers = environment.portable_layers(layers)
     is_first = not is_installed()
     options = merge_layers(layers)
@@ -83,6 +83,13 @@ def enable_here(config: Source) -> None:
     _reach_fork_server()
     if is_first and dist.is_initialized():
         join_ranks(is_new_group=False)
+
+
+def _as_layer(config: Source) -> Layer:
+    if isinstance(config, Layers):  # A recipe passes its source under the name that the user knows.
+        (named,) = config.items
+        return Layer(Priority.ENABLE, named.name, named.source)
+    return Layer(Priority.ENABLE, f"decent_opt.enable({spell_source(config)})", config)
 
 
 def _switch_off(name: str) -> None:

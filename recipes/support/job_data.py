@@ -2,7 +2,6 @@
 
 import logging
 import math
-import shlex
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
@@ -16,7 +15,6 @@ from trl.chat_template_utils import get_training_chat_template
 
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.config import DecentConfig
-from decent_opt.config.layers import set_origin
 from decent_opt.config.sources import is_off
 from decent_opt.errors import ConfigError, describe_error
 from decent_opt.integrations._internal.hugging_face.job_record import ROWS_DIGEST
@@ -57,9 +55,6 @@ def load_inputs(settings: Settings, arguments: Any, load: Callable[..., Any]) ->
     """
     with settings.job_file.naming():
         choose_checkpoint(arguments)
-    is_in_file = "decent_opt" in settings.job_file.options
-    flag = f"--decent_opt {shlex.quote(str(arguments.decent_opt))}"
-    set_origin(arguments.decent_opt, f"decent_opt in {settings.job_file.path}" if is_in_file else flag)
     share_reference_cache(arguments)  # With `--decent_opt off`, no mixin does this.
     with one_first(), settings.job_file.naming():
         if not is_off(arguments.decent_opt):

@@ -171,6 +171,8 @@ def parse_job(program: str, training: Any, arguments: Sequence[str] | None = Non
     except (OSError, TypeError, ValueError) as error:  # from the libraries' dataclasses, which also read files
         raise ConfigError(parser.job_file.explain(error)) from None
     parsed[0].job_file = parser.job_file
+    if "decent_opt" in parser.job_file.options:
+        parsed[1].decent_opt_file = parser.job_file.path
     checkpoint = parsed[1].resume_from_checkpoint  # The plain Trainer would look for a folder named "true".
     switches = dict.fromkeys(["true", "yes", "on"], True) | dict.fromkeys(["false", "no", "off", ""])
     parsed[1].resume_from_checkpoint = switches.get(str(checkpoint).lower(), checkpoint)

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
@@ -12,6 +13,7 @@ import torch
 from trl import DatasetMixtureConfig, ModelConfig
 from trl.scripts.utils import DatasetConfig
 
+from decent_opt.config.layers import Layer, Layers, Priority
 from decent_opt.config.sources import read_mapping
 from decent_opt.errors import ConfigError
 
@@ -190,6 +192,16 @@ class JobArguments:
     use_cpu: bool = not torch.cuda.is_available()
     # With None, TRL enables bf16 unless --fp16 is given.
     bf16: bool | None = None if torch.cuda.is_available() else False
+    decent_opt_file = ""  # The job file, if `decent_opt` comes from there. With an annotation, it would be a flag.
+
+    @property
+    def decent_opt_source(self) -> Layers | None:
+        """`decent_opt`, under the name that errors and warnings use for it: the job file's key, or the flag."""
+        if self.decent_opt is None:
+            return None
+        flag = f"--decent_opt {shlex.quote(str(self.decent_opt))}"
+        name = f"decent_opt in {self.decent_opt_file}" if self.decent_opt_file else flag
+        return Layers((Layer(Priority.FLAG, name, self.decent_opt),))
 
     def __post_init__(self: Any) -> None:
         for name in ("deepspeed", "fsdp_config"):
