@@ -30,6 +30,7 @@ from decent_opt.recipes.api import (
     Corpus,
     Run,
     compressor_flag,
+    count_of,
     counted_all_reduce,
     device_of,
     flag,
@@ -172,7 +173,7 @@ def train(settings: Settings, corpus: Corpus, progress: "str | tqdm[Any] | None"
 
     shard = corpus.shard(rank, shards_of(settings.shards))
     sample = corpus.validation_windows(settings.context, settings.eval_sample, workers)
-    result = Result(parameters=sum(p.numel() for p in model.parameters() if p.requires_grad))
+    result = Result(parameters=count_of(model))
     result.method = name_of(settings, optimizer)
     if isinstance(progress, tqdm):
         bar = progress

@@ -31,6 +31,7 @@ from torch import Tensor
 from transformers import PreTrainedTokenizerFast
 
 from decent_opt.errors import ConfigError
+from decent_opt.native.build import cache_folder
 from decent_opt.recipes.support.files import find, stream_text
 from decent_opt.recipes.support.progress import progress_bar
 from decent_opt.recipes.support.tables import each_row, is_table
@@ -165,11 +166,6 @@ def _parts(data: Sequence[str], end: str, length: int) -> Iterator[tuple[str, st
             piece, part = piece[cut:], "validation"
         left -= len(piece)
         yield part, piece
-
-
-def cache_folder() -> Path:
-    """Return the per-user folder in which tokenizers and token ids are cached."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decent_opt"
 
 
 def train_tokenizer(texts: Iterator[str], vocabulary: int) -> PreTrainedTokenizerFast:

@@ -15,7 +15,7 @@ from decent_opt.recipes.causal_lm import Result, Settings, learning_rate, main, 
 from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 from tests.recipes.launching import launch, share_kernels
-from tests.recipes.toys import check_language_model, saved, start, write_text
+from tests.recipes.toys import as_flags, check_language_model, saved, start, write_text
 
 TOY = Settings(
     layers=1, width=32, heads=2, context=16, batch=2, vocabulary=300, steps=12, period=4, lr=0.3, eval_every=4,
@@ -89,7 +89,7 @@ def test_blocks_of_gradients_by_the_command_line(ranks: RankPool, file: str, tmp
     """That they train as well as the all-reduce: test_blocks.py."""
     wanted = {"layers": 1, "width": 32, "heads": 2, "context": 16, "vocabulary": 300, "lr": 0.3, "eval-tokens": 2048}
     wanted |= {"method": "blocks", "tau": 0.5, "steps": 40, "device": "cpu", "data": file, "output": tmp_path / "out"}
-    flags = [f"--{name}={value}" for name, value in wanted.items()]
+    flags = as_flags(wanted)
     first, second = ranks.run(start_with_cache, 2, (tmp_path / "cache", flags))
     assert "blocks, error_feedback" in first
     assert second == ""
@@ -102,7 +102,7 @@ def test_blocks_of_gradients_by_the_command_line(ranks: RankPool, file: str, tmp
 @pytest.mark.long
 def test_copied_recipe_runs_with_its_launch_flags(file: str, tmp_path: Path, private_cache: Path) -> None:
     toy = {name: getattr(TOY, name) for name in ("layers", "width", "heads", "context", "vocabulary", "eval_tokens")}
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in toy.items()]
+    flags = as_flags(toy)
     printed = launch(tmp_path, "causal_lm", "torchrun", [*flags, "--steps=60", "--lr=0.3", "--data", file], fork=True)
     assert "4-bit all-reduce" in printed
     numbers = saved(tmp_path / "runs" / "lm")
@@ -135,7 +135,7 @@ def test_the_command_line(file: str, tmp_path: Path, private_cache: Path, monkey
                           capsys: pytest.CaptureFixture[str]) -> None:  # fmt: skip
     monkeypatch.setenv("XDG_CACHE_HOME", str(private_cache))
     sizes = {"layers": 1, "width": 32, "heads": 2, "context": 16, "vocabulary": 300, "steps": 3, "eval-every": 0}
-    toy = [f"--{name}={value}" for name, value in sizes.items()]
+    toy = as_flags(sizes)
     main([*toy, "--data", file, "--output", str(tmp_path / "first")])
     assert "sgd, 22,880 trained parameters" in capsys.readouterr().out
     main([*toy, "--data", file, "--model", str(tmp_path / "first"), "--lr", "0"])  # starts from a saved model

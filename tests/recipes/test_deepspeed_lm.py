@@ -24,7 +24,7 @@ from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.integrations.deepspeed.small_deepspeed import ready
 from tests.recipes.launching import launch
-from tests.recipes.toys import check_language_model, saved, write_language_model, write_text
+from tests.recipes.toys import as_flags, check_language_model, saved, write_language_model, write_text
 
 pytestmark = pytest.mark.timeout(200)
 TOY = {"layers": 1, "width": 32, "context": 16, "steps": 14, "eval_every": 7, "eval_tokens": 2048}
@@ -170,7 +170,7 @@ def test_a_worker_takes_one_thread_where_the_launcher_says_nothing(monkeypatch: 
     ("launcher", "workers"), [("deepspeed", 2), pytest.param("torchrun", 4, marks=pytest.mark.long)]
 )
 def test_copied_recipe_runs_under_its_launchers(launcher: str, workers: int, tmp_path: Path, file: str) -> None:
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 42, "eval_every": 21}.items()]
+    flags = as_flags({**TOY, "steps": 42, "eval_every": 21})
     launch(
         tmp_path,
         "deepspeed_lm",

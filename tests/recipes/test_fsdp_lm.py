@@ -16,7 +16,7 @@ from decent_opt.recipes.support.text import load_corpus
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.toys import check_language_model, saved, start, write_language_model, write_text
+from tests.recipes.toys import as_flags, check_language_model, saved, start, write_language_model, write_text
 
 TOY = {"layers": 1, "width": 32, "context": 16, "steps": 40, "period": 4, "eval_every": 20, "eval_tokens": 2048}
 
@@ -53,7 +53,7 @@ def test_learns_and_saves_average(ranks: RankPool, tmp_path: Path, file: str, me
 
 @pytest.mark.long
 def test_copied_recipe_runs_with_its_launch_flags(tmp_path: Path, file: str) -> None:
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in TOY.items()]
+    flags = as_flags(TOY)
     printed = launch(tmp_path, "fsdp_lm", "torchrun", [*flags, "--algorithm=pd", "--data", file], fork=True)
     assert "PD, ring, p=4" in printed
     numbers = saved(tmp_path / "runs" / "fsdp")
@@ -65,7 +65,7 @@ def test_copied_recipe_runs_with_its_launch_flags(tmp_path: Path, file: str) -> 
 
 def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) -> None:
     first = write_language_model(tmp_path / "first", file, tmp_path / "cache")
-    flags = [f"--{name.replace('_', '-')}={value}" for name, value in {**TOY, "steps": 2, "lr": 0.0}.items()]
+    flags = as_flags({**TOY, "steps": 2, "lr": 0.0})
     more = ["--algorithm=pd", "--device=cpu", "--model", first, "--data", file, "--output", str(tmp_path / "second")]
     ranks.run(start, 2, ("fsdp_lm", [*flags, *more]))
     before, after = (AutoModelForCausalLM.from_pretrained(tmp_path / name) for name in ("first", "second"))

@@ -16,7 +16,7 @@ from decent_opt.recipes.support.labelled import Labelled, load_images
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.toys import frequencies, majority, saved, score_of, start, write_images
+from tests.recipes.toys import as_flags, frequencies, majority, saved, score_of, start, write_images
 
 SIZES = {"layers": 1, "width": 16, "heads": 2, "patch": 4}
 
@@ -28,8 +28,7 @@ def images(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def flags(images: str, **changes: Any) -> list[str]:
     run = {"data": images, "steps": 40, "period": 4, "lr": 0.01, "batch": 8, "eval_every": 20, "device": "cpu"}
-    given = {**SIZES, "method": "pd", **run, **changes}
-    return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
+    return as_flags({**SIZES, "method": "pd", **run, **changes})
 
 
 def learnt(images: str, folder: Path, precision: float = 1e-4) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from decent_opt.recipes.text_classification import main
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.recipes.launching import launch
-from tests.recipes.toys import frequencies, saved, score, start, texts, write_csv, write_encoder
+from tests.recipes.toys import as_flags, frequencies, saved, score, start, texts, write_csv, write_encoder
 
 TRAIN, TEST = texts(300, 1), texts(64, 2)
 NAMES = sorted({label for _, label in TRAIN})
@@ -32,8 +32,7 @@ def toy(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
 
 def flags(toy: dict[str, str], **changes: Any) -> list[str]:
     sizes = {"steps": 30, "period": 4, "lr": 0.02, "batch": 8, "length": 16, "eval_every": 10, "device": "cpu"}
-    given = {**toy, "method": "pd", **sizes, **changes}
-    return [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
+    return as_flags({**toy, "method": "pd", **sizes, **changes})
 
 
 def score_of(folder: Path | str, **options: Any) -> tuple[float, float]:

@@ -10,7 +10,7 @@ import math
 import os
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
@@ -141,6 +141,11 @@ def write_images(folder: Path) -> str:
                 half += 100
                 Image.fromarray(pixels.to(torch.uint8).numpy()).save(target / f"{number}.png")
     return str(folder)
+
+
+def as_flags(options: Mapping[str, Any]) -> list[str]:
+    """Spell options as the flags of a recipe that does not use the Trainer."""
+    return [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
 
 
 def start(rank: int, recipe: str, flags: Sequence[str]) -> str:
