@@ -52,13 +52,13 @@ nav:
   - Guide:
       - docs/quickstart.md
       - docs/two-hosts.md
-      - docs/choose.md
       - docs/fine-tune.md
+      - docs/choose.md
       - docs/checkpoint.md
   - Methods:
       - allreduce: docs/how-it-works.md
-      - cpd: docs/local-steps.md
       - sparse: docs/sparse.md
+      - cpd: docs/local-steps.md
       - docs/papers.md
       - docs/benchmarks.md
   - Frameworks:
@@ -80,6 +80,16 @@ nav:
       - docs/elastic.md
       - docs/troubleshooting.md
       - SECURITY.md
+  - Reference:
+      - sparse: decent_opt/sparse/README.md
+      - Local steps: decent_opt/local_steps/README.md
+      - m/n blocks: decent_opt/sparsification/README.md
+      - Integrations: integrations/README.md
+      - Planner: decent_opt/planner/README.md
+      - Report and metrics: decent_opt/monitoring/README.md
+      - Recipes: recipes/README.md
+      - Launch scripts and rented hosts: recipes/launch/README.md
+      - tests/README.md
   - Development:
       - docs/architecture.md
       - CONTRIBUTING.md

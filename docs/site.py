@@ -1,4 +1,4 @@
-"""MkDocs hooks that build the site of `make docs` from README.md, docs/, benchmarks/ and an API reference.
+"""MkDocs hooks that build the site of `make docs` from the repository's pages and an API reference.
 
 Every page keeps its path in the repository, so relative links work in both places. The reference has a page for each
 public module, which documents the names in its `__all__`. docs/support.md lists these modules.
@@ -16,6 +16,15 @@ import griffe
 from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).resolve().parent.parent
+PAGES = (
+    "*.md",
+    "docs/*.md",
+    "benchmarks/**/*.md",
+    "decent_opt/**/README.md",
+    "integrations/README.md",
+    "recipes/**/README.md",
+    "tests/README.md",
+)
 WITHOUT_MEMBERS = "{members: false, show_root_heading: false, show_root_toc_entry: false}"
 LOCAL_LINK = re.compile(r"\]\(([^)#:\s]+)[^):\s]*\)")
 
@@ -49,8 +58,9 @@ def reference() -> dict[str, str]:
                 parts.append(f"`{name}`: see [{entries[defined]}][]")
             elif not name.startswith("__"):
                 entries[defined] = path
-                # `Decentralized` inherits part of its interface from classes that have no entry of their own.
-                options = "\n    options: {inherited_members: true}" if name == "Decentralized" else ""
+                # These inherit part of their interface from classes that have no entry of their own.
+                inherits = name in ("Decentralized", "DecentConfig")
+                options = "\n    options: {inherited_members: true}" if inherits else ""
                 parts.append(f"::: {path}{options}")
         pages[module.path] = "\n\n".join([f"# {module.path}", *parts])
     return pages
@@ -66,7 +76,7 @@ def on_files(files: Files, config: Any) -> None:
     """Add the pages and the files that they link to, under their paths in the repository, and the reference pages."""
     for file in [file for file in files if file.src_dir == config.docs_dir]:
         files.remove(file)
-    pages = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/*.md")), *sorted(ROOT.glob("benchmarks/**/*.md"))]
+    pages = [page for pattern in PAGES for page in sorted(ROOT.glob(pattern))]
     linked = {(page.parent / link).resolve() for page in pages for link in LOCAL_LINK.findall(page.read_text("utf-8"))}
     for path in [*pages, *sorted(path for path in linked - set(pages) if path.is_file())]:
         files.append(File(str(path.relative_to(ROOT)), str(ROOT), config.site_dir, config.use_directory_urls))

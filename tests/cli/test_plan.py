@@ -398,9 +398,9 @@ def test_an_unknown_gpu_is_answered_with_the_known_ones() -> None:
     assert planned(gpu="RTX 4090").output == planned(gpu="4090").output == planned(gpu="rtx4090").output
 
 
-def test_the_manual_shows_every_flag() -> None:
-    flags = {flag for option in get_command(app).commands["plan"].params for flag in option.opts}
-    assert flags <= set(re.findall(r"--?[\w-]+", (DOCS / "plan.md").read_text("utf-8")))
+def test_the_help_explains_every_flag() -> None:
+    options = get_command(app).commands["plan"].params
+    assert [option.name for option in options if option.hidden or not option.help] == []
 
 
 def test_the_manual_shows_what_its_command_prints() -> None:

@@ -1,4 +1,4 @@
-"""Find the code blocks and commands in the README and the manual, and run a block on a rank."""
+"""Find the code blocks and commands in the manual and its references, and run a block on a rank."""
 
 from __future__ import annotations
 
@@ -17,7 +17,12 @@ from decent_opt.integrations.ddp import decentralize
 from tests.integrations.ddp.small_ddp import WithLoss, batch
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/*.md"))]
+MANUAL = [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
+# The references beside the code. `glob` does not follow the package's symlinks to the other two folders.
+REFERENCES = sorted(
+    page for folder in ("decent_opt", "integrations", "recipes") for page in ROOT.glob(f"{folder}/**/README.md")
+)
+PAGES = [*MANUAL, ROOT / "CONTRIBUTING.md", *REFERENCES]
 
 
 class Block(NamedTuple):
@@ -36,7 +41,8 @@ class Block(NamedTuple):
 def blocks_of(path: Path) -> list[Block]:
     text = path.read_text("utf-8")
     found = re.finditer(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
-    return [Block(path.name, text[: block.start()].count("\n") + 1, block[1], block[2]) for block in found]
+    page = path.relative_to(ROOT).as_posix().removeprefix("docs/")
+    return [Block(page, text[: block.start()].count("\n") + 1, block[1], block[2]) for block in found]
 
 
 BLOCKS = [block for page in PAGES for block in blocks_of(page)]

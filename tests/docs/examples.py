@@ -18,6 +18,7 @@ _ASKING = {
     "accelerate": ("accelerator.prepare(", "prepare(accelerator, ", "prepare"),
     "deepspeed": ("deepspeed.initialize(", "initialize(", "initialize"),
 }
+_PAPERS = {"cpd": "CPD-SGDM", "pd": "PD-SGDM", "blocks": "m/n blocks"}
 
 
 class Example(NamedTuple):
@@ -42,9 +43,12 @@ class Example(NamedTuple):
 
 
 def examples_of(engine):
-    """Return a page's example for each method of its table."""
+    """Return a page's example for each method of its own table, and of the tables in papers.md."""
     introduction = (ROOT / f"docs/{engine}.md").read_text("utf-8").partition("\n## ")[0]
     lines = dict(re.findall(r"^\| \[`(\w+)`\]\S+ \| `(.+)` \|$", introduction, re.MULTILINE))
+    for method, heading in _PAPERS.items():
+        if row := re.search(rf"^\| \[.+\]\({engine}\.md\) \| `(.+)` \|$", section("papers.md", heading), re.MULTILINE):
+            lines[method] = row[1]
     *files, command = (block.text for block in BLOCKS if block.page == f"{engine}.md" and block.text in introduction)
     shown = next(iter(lines.values()))
     assert "".join(files).count(shown) == 1

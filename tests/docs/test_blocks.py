@@ -152,8 +152,8 @@ def test_config_block_is_valid(block: Block) -> None:
 
 
 def test_every_option_is_documented() -> None:
-    pages = ("configuration.md", "local-steps.md", "papers.md")
-    text = "".join((ROOT / "docs" / page).read_text("utf-8") for page in pages)
+    pages = ("docs/configuration.md", "docs/papers.md", "decent_opt/local_steps/README.md")
+    text = "".join((ROOT / page).read_text("utf-8") for page in pages)
     assert [name for name in DecentConfig.model_fields if f"`{name}`" not in text] == []
 
 

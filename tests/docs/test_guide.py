@@ -12,7 +12,7 @@ from tests.recipes.small_jobs import write_model
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
-PAGES = ("two-hosts.md", "choose.md", "fine-tune.md", "checkpoint.md")
+PAGES = ("two-hosts.md", "fine-tune.md", "choose.md", "checkpoint.md")
 EXPORTS, *SCRIPTS = (block.text for page in PAGES for block in BLOCKS if (block.page, block.language) == (page, ""))
 (CHAT,) = (block.text for block in BLOCKS if (block.page, block.language) == ("fine-tune.md", "text"))
 

@@ -20,7 +20,7 @@ from tests.recipes.small_jobs import SAVED_STEP, STEPS, copy_small_job
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-PAGE = (ROOT / "docs" / "multi-node.md").read_text("utf-8")
+PAGE = (ROOT / "recipes/launch/README.md").read_text("utf-8")
 OUTPUT = "runs/sft_8b_lora"
 # `ip netns exec` gives each script its own mounts.
 PREAMBLE = """

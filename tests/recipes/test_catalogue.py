@@ -89,7 +89,7 @@ def test_configs_are_valid() -> None:
 
 
 def test_the_manual_lists_every_recipe() -> None:
-    page = (ROOT / "docs" / "recipes.md").read_text("utf-8")
+    page = (ROOT / "recipes" / "README.md").read_text("utf-8")
     table = page.partition("| Recipe | Trains |")[2].partition("\n\n")[0]
     assert {"sft", "dpo", *re.findall(r"^\| (\w+) \|", table, re.MULTILINE)} == RECIPES.keys()
 

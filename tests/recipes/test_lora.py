@@ -65,7 +65,7 @@ def learnt(toy: dict[str, str], folder: Path) -> dict[str, Any]:
     merged = folder / "merged"
     assert score_of(AutoModelForSequenceClassification.from_pretrained(merged), merged) == wanted
     # The adapter alone, on the encoder that there was, by the lines of the manual.
-    page = (Path(__file__).parents[2] / "docs" / "recipes.md").read_text("utf-8")
+    page = (Path(__file__).parents[2] / "recipes" / "README.md").read_text("utf-8")
     (lines,) = re.findall(r"```python\n([^`]*AutoPeftModel[^`]*)```", page)
     kinds = AutoConfig, AutoModelForSequenceClassification, AutoPeftModelForSequenceClassification
     names: dict[str, Any] = {kind.__name__: kind for kind in kinds}

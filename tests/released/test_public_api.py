@@ -9,6 +9,7 @@ from pathlib import Path
 
 from decent_opt import DecentConfig, __version__
 from decent_opt.recipes.support.catalogue import RECIPES
+from tests.docs.blocks import MANUAL, REFERENCES
 from tests.released.imports import horovod, imported_by, public_modules
 
 HERE = Path(__file__).resolve().parent
@@ -36,7 +37,7 @@ def test_public_classes_and_functions_have_docstrings() -> None:
 
 
 def test_manual_uses_only_public_names() -> None:
-    text = "\n".join(page.read_text("utf-8") for page in (ROOT / "README.md", *ROOT.glob("docs/*.md")))
+    text = "\n".join(page.read_text("utf-8") for page in (*MANUAL, *REFERENCES))
     text = re.sub(r"-m decent_opt[\w.]+", "", text)  # commands
     used = set(re.findall(r"\bdecent_opt(?:\.\w+)+", text))
     for module, names in re.findall(r"from (decent_opt[\w.]*) import (\w+(?:, \w+)*)", text):

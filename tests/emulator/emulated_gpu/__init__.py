@@ -2,7 +2,7 @@
 
     PYTHONPATH=$PWD/tests/emulator decent-opt run -- torchrun --nproc-per-node 2 train.py
 
-That one setting activates it in every process. `docs/support.md` says what it covers, and `CONTRIBUTING.md` how to
+That one setting activates it in every process. `tests/README.md` says what it covers, and `CONTRIBUTING.md` how to
 test with it. These variables adjust it:
 
     EMULATED_GPU_TRITON=interpreter   Run the real Triton kernels instead of their stand-ins (`kernels.py`).

@@ -1,4 +1,4 @@
-"""DeepSpeed in the docs: the diffs of local-steps.md run, and the settings in python-api.md raise with their advice."""
+"""DeepSpeed in the docs: the diffs of local-steps.md run, and the unsupported settings raise with their advice."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
 PD = {"algorithm": "pd"}
 BY_HOST = {"algorithm": "allreduce", "shard_group_size": "host"}
-ROWS = [(first, advice[0]) for first, advice in table("python-api.md", "DeepSpeed settings").items()]
+ROWS = [(first, advice[0]) for first, advice in table("../integrations/README.md", "DeepSpeed settings").items()]
 
 
 # -- the diffs -----------------------------------------------------------------------------------------------------

@@ -507,7 +507,7 @@ def test_unsupported_setup_raises_on_every_rank(ranks: RankPool, case: str) -> N
         ranks.release_groups()
 
 
-# The start of each row of the FSDP2 table in docs/python-api.md -> the case that triggers it.
+# The start of each row of the FSDP2 table in integrations/README.md -> the case that triggers it.
 ROWS: dict[str, str] = {
     "local steps: one replica": "no mesh",
     "a mesh that is unnamed": "names",
@@ -526,7 +526,7 @@ ROWS: dict[str, str] = {
 @pytest.mark.long
 def test_table_lists_unsupported_setups_and_alternatives(ranks: RankPool) -> None:
     for (beginning, case), (row, advice) in zip(
-        ROWS.items(), table("python-api.md", "FSDP2 settings").items(), strict=True
+        ROWS.items(), table("../integrations/README.md", "FSDP2 settings").items(), strict=True
     ):
         assert row.startswith(beginning)
         for answer in ranks.run(refused, 4, (case,)):

@@ -407,7 +407,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("python-api.md", "Accelerate settings")
+    advice = table("../integrations/README.md", "Accelerate settings")
     assert list(messages) == list(advice)
     for name, message in messages.items():
         assert all(part in message for part in advice[name]), (name, message)

@@ -642,7 +642,7 @@ def refused(rank: int, folder: str) -> dict[str, str]:
 def test_unsupported_setup_raises_with_advice(ranks: RankPool, tmp_path: Path) -> None:
     messages, others = ranks.run(refused, 2, (str(tmp_path),))
     assert messages == others
-    advice = table("python-api.md", "Trainer settings")
+    advice = table("../integrations/README.md", "Trainer settings")
     if not NEW:
         del advice["local steps: `enable_jit_checkpoint`"]
     assert list(messages) == list(advice)
