@@ -31,6 +31,7 @@ def test_catalog_lists_every_script() -> None:
         str(file.relative_to(HERE))
         for folder in ("configs", "data", "jobs", "launch")
         for file in (HERE / folder).iterdir()
+        if file.name != "README.md"  # Its links need the checkout.
     }
     assert shipped <= used, "files that no recipe is copied with"
 
