@@ -5,7 +5,7 @@
 With the default method everything works as in plain Accelerate, and ZeRO and FSDP keep their sharding. With local
 steps, gradients stay local, `optimizer.step()` synchronizes the parameters, and `save_state` writes the averaged model
 and each rank's own state. A sharded model then gets one replica per host. Trackers receive the `decent/` metrics, and
-`load_state` resumes bit-exactly.
+`load_state` resumes from each rank's state.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def prepare(accelerator: Accelerator, *objects: Any, config: Source = None) -> A
             checkpoint of local steps is resumed from the workers' average.
 
     Raises:
-        ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative; see integrations/README.md.
         ConfigError, Disagreement: See `Decentralized`.
     """
     check_not_elastic("Accelerate")

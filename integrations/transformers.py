@@ -98,7 +98,7 @@ class DecentTrainerMixin(_Base):
         args, kwargs: Passed on to the Trainer.
 
     Raises:
-        ConfigError: If a setting is not supported. The message names an alternative, and docs/python-api.md lists them.
+        ConfigError: If a setting is not supported. The message names an alternative; see integrations/README.md.
     """
 
     @active_on_error()

@@ -65,6 +65,9 @@ def latest(folder: str | os.PathLike[str]) -> Path | None:
     A checkpoint with a missing or truncated file, or with parts of different saves, is skipped with a warning, so that
     a restarted run finds the one before it. The checksums of the tensors are verified only when they are read.
     This needs no communication: parts on other hosts' disks count as present if all ranks have finished the save.
+
+    The order is that of the modification times, so copy checkpoints with `cp -a`. Delete a skipped checkpoint before
+    the run saves to its folder again.
     """
     candidates = [path for path in Path(folder).iterdir() if parts_in(path)] if Path(folder).is_dir() else []
     for path in sorted(candidates, key=lambda path: (_saved_at(path), path), reverse=True):

@@ -60,10 +60,13 @@ def load(
 ) -> Any:
     """Load a checkpoint into the given objects. This is a collective operation.
 
-    With the same number of ranks, each rank resumes bit-exactly from its own state. With a different number, or if only
-    the average was saved, all start from the workers' average. Machines without a shared file system may have the
-    checkpoint at different paths. A run whose options name `sparse` or `allreduce` resumes a checkpoint of local steps
-    from the average too.
+    With the same number of ranks, each rank resumes from its own state. That is bit-exact, except with `sparse` or an
+    automatic period, which `cpd` has unless you pass a number. With a different number of ranks, or if only the average
+    was saved, all start from the workers' average. So does a run whose options name `sparse` or `allreduce` from a
+    checkpoint of local steps.
+
+    Create a `GossipState` before this call. Hosts without a shared file system may have the checkpoint at different
+    paths.
 
     Returns:
         The saved `extra`. With a different number of ranks, rank r gets that of rank r modulo the saved number.

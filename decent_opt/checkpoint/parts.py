@@ -51,14 +51,15 @@ def save(
     same one, except for their parts of the optimizer state with `shard_state`.
 
     Args:
-        folder: The folder of the checkpoint. Each save needs a new one.
+        folder: The folder of the checkpoint. Each save needs a new one, and so does each of several optimizers, which
+            must all resume from the same step.
         model: The model whose parameters and buffers are saved. A DDP or compiled model is unwrapped.
         optimizer: Any optimizer. If a round is in flight, this waits for it and saves its pending correction.
         hook: The state of `block_sparse_hook` or `compressed_hook`, or any other state that differs between ranks.
         extra: Numbers, strings, tensors, and lists and dicts of these, such as counters, a scheduler's state or RNG
             states. An `OrderedDict` or a `Counter` keeps its type, and other mappings are loaded as dicts.
         process_group: The ranks that save, or None for all.
-        exact: Whether to save each worker's own state, from which it resumes bit-exactly. If False, only the workers'
+        exact: Whether to save each worker's own state, which a bit-exact resume needs. If False, only the workers'
             average parameters and moments are saved, which takes the space of one plain checkpoint.
 
     Raises:

@@ -63,7 +63,7 @@ class RandomBlocks(Compressor):
 
     @property
     def gamma(self) -> float:
-        """Proportional to `share`. At 1/8 it is half the stable limit on a ring of 8 (0.2; `docs/papers.md`)."""
+        """Proportional to `share`. At 1/8 it is half the stable limit on a ring of 8 (0.2)."""
         return 0.8 * self.share if self.share < 1.0 else 1.0
 
     def _blocks(self, layout: Layout) -> EvenBlocks:

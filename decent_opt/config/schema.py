@@ -264,7 +264,7 @@ class OptionSchema(BaseModel):
     """Whether to broadcast the parameters and buffers of rank 0 at construction."""
 
     exact_checkpoints: bool = True
-    """Whether the Trainer, Accelerate and DeepSpeed save each worker's own state, which allows a bit-exact resume.
+    """Whether the Trainer, Accelerate and DeepSpeed save each worker's own state, which a bit-exact resume needs.
 
     If False, they save only the workers' average, which takes as much space as a plain checkpoint.
     """

@@ -301,7 +301,7 @@ class LocalAdamW(Decentralized):
     def _resolve(self, config: Source, options: dict[str, Any], default: str) -> DecentConfig | ConfigError:
         resolved = super()._resolve(config, options, default)
         if isinstance(resolved, ConfigError) or resolved.algorithm != "pd":
-            # Compressed rounds get no outer momentum by default: it acts like a larger gamma (docs/papers.md).
+            # Compressed rounds get no outer momentum by default: it acts like a larger gamma.
             return resolved
         return resolved.with_preset({"outer_momentum": _DEFAULT_OUTER_MOMENTUM})
 

@@ -6,7 +6,7 @@
 
 This holds for gossip without training steps. e is measured between sending and mixing, which with `order="paper"` is
 the end of a round. W must be symmetric, doubly stochastic and the same in every round. Both values are very
-conservative: in experiments, gamma can be 30 to 500 times larger (docs/papers.md).
+conservative: in experiments, gamma can be 30 to 500 times larger (decent_opt/local_steps/README.md).
 
 `order="paper"` has a further stability limit that does not depend on the compressor; see `stale_gamma`.
 """

@@ -149,7 +149,7 @@ def test_top_tenth_beyond_stability_limit_falls_for_hundreds_of_rounds_and_then_
 )
 @pytest.mark.long
 def test_stability_limits_in_manual(name: str, stable: float, diverges: float | None) -> None:
-    """docs/papers.md: largest stable gammas, and some that are too large with an outer momentum of 0.5."""
+    """The reference's largest stable gammas, and some that are too large with an outer momentum of 0.5."""
 
     def growth(gamma: float, outer: float) -> float:
         simulator, errors = gossip(OPERATORS[name], gamma, "paper", 400, outer=outer), []

@@ -1,6 +1,6 @@
 """Reject Accelerator and Trainer settings that are incompatible with decentralized training.
 
-Each error names an alternative. See docs/python-api.md.
+Each error names an alternative. See integrations/README.md.
 """
 
 from __future__ import annotations
