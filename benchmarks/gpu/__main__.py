@@ -30,6 +30,7 @@ def main() -> None:
     formatter = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser("python -m benchmarks.gpu", description=__doc__, formatter_class=formatter)
     parser.add_argument("patterns", nargs="*", type=re.compile, default=[re.compile("")], help="such as link:1B:fsdp2")
+    parser.add_argument("--seeds", type=int, default=1, help="how many to run on the links")
     parser.add_argument("--tiny", action="store_true")
     parser.add_argument("--report", action="store_true")
     parser.add_argument("--output", type=Path, help="by default results/gpu.jsonl, or runs/gpu.jsonl with --tiny")
@@ -38,13 +39,13 @@ def main() -> None:
     if not (args.report or args.tiny or DEVICE.type == "cuda"):
         sys.exit(f"The benchmark needs a GPU, but torch {torch.__version__} finds none. Use --tiny or --report.")
 
-    failed = [] if args.report else measure_missing(args.patterns, args.tiny, output)
+    failed = [] if args.report else measure_missing(args.patterns, args.seeds, args.tiny, output)
     print(report.tables(jsonl.read(output)))
     if failed:
         sys.exit(f"These measurements failed and were not stored: {', '.join(failed)}")
 
 
-def measure_missing(patterns: list[re.Pattern[str]], is_tiny: bool, output: Path) -> list[str]:
+def measure_missing(patterns: list[re.Pattern[str]], seeds: int, is_tiny: bool, output: Path) -> list[str]:
     """Append the selected results that are not stored yet, and return the names of those that failed."""
     setup = {"device": torch.cuda.get_device_name() if DEVICE.type == "cuda" else "CPU"} | machine.provenance()
     setup |= {name: version(name) for name in ("triton", "transformers", "deepspeed")}
@@ -57,7 +58,7 @@ def measure_missing(patterns: list[re.Pattern[str]], is_tiny: bool, output: Path
     cluster.raise_on_termination()
     failed = []
     start = time.monotonic()
-    for name, row in _results(is_tiny, is_missing):
+    for name, row in _results(seeds, is_tiny, is_missing):
         print(f"{time.monotonic() - start:4.0f} s  {name}  {row.get('error', '')}", file=sys.stderr, flush=True)
         if "error" in row:
             failed.append(name)
@@ -66,9 +67,9 @@ def measure_missing(patterns: list[re.Pattern[str]], is_tiny: bool, output: Path
     return failed
 
 
-def _results(is_tiny: bool, is_missing: Callable[[str], bool]) -> Iterator[tuple[str, Row]]:
+def _results(seeds: int, is_tiny: bool, is_missing: Callable[[str], bool]) -> Iterator[tuple[str, Row]]:
     models = ["tiny"] if is_tiny else ["1B", "135M"]
-    jobs = [job for model in models for job in links.jobs(model) if is_missing(job.name)]
+    jobs = [job for model in models for seed in range(seeds) for job in links.jobs(model, seed) if is_missing(job.name)]
     if jobs and (reason := cluster.why_not()):
         sys.exit(f"The links cannot be emulated: {reason}. Pass `codecs overhead` to measure the rest.")
     if is_missing(name := f"codecs:{models[0]}"):

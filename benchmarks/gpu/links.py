@@ -20,7 +20,7 @@ from decent_opt.allreduce.sharded.fast_path import STRICT_STEPS
 from decent_opt.cli.doctor.gpu_ranks import shared_gpu_variables
 
 HOSTS = 2
-LIMIT = 150  # seconds per job
+LIMIT = 200  # seconds per job
 BATCHES = {"tiny": (2, 1, 16), "135M": (1, 8, 2048), "1B": (4, 2, 2048)}  # micro-batches, rows and length
 
 
@@ -28,9 +28,10 @@ class Job(NamedTuple):
     """A run of the script.
 
     Attributes:
-        method: That of decent-opt, or "plain" to run without it.
+        method: That of decent-opt, or "plain" to run without it. "sparse-8" fixes the share of `sparse` at 1/8.
         gbits: The link's rate, or 0 if the ranks do not communicate.
         warmup, steps: The steps before those that are timed, and those that are timed.
+        seed: That of the weights and of the tokens.
     """
 
     model: str
@@ -39,13 +40,14 @@ class Job(NamedTuple):
     gbits: int
     warmup: int
     steps: int
+    seed: int
 
     @property
     def name(self) -> str:
-        return f"link:{self.model}:{self.engine}:{self.method}:{self.gbits}"
+        return f"link:{self.model}:{self.engine}:{self.method}:{self.gbits}:seed{self.seed}"
 
 
-def jobs(model: str) -> list[Job]:
+def jobs(model: str, seed: int = 0) -> list[Job]:
     """Return a model's jobs. The slow rivals get few steps, which hardly vary because the link sets their time."""
     fast_path = STRICT_STEPS + 2
     settings = [
@@ -58,10 +60,11 @@ def jobs(model: str) -> list[Job]:
         ("fsdp2", "plain", 10, 1, 1),
         ("zero3", "allreduce", 10, fast_path, 4),
         ("zero3", "plain", 10, 1, 1),
-        ("ddp", "sparse", 1, 6, 8),
+        ("ddp", "sparse-8", 1, 6, 8),
+        ("ddp", "sparse", 1, 66, 8),  # The preset sends an eighth from step 64 on, at the earliest.
         ("ddp", "cpd", 1, 16, 16),
     ]
-    return [Job(model, *setting) for setting in settings]
+    return [Job(model, *setting, seed) for setting in settings]
 
 
 def measure(jobs: Sequence[Job]) -> Iterator[tuple[Job, Row]]:
@@ -102,7 +105,9 @@ class _Run(ExitStack):
         batch = BATCHES[job.model]
         prefix = [] if job.method == "plain" else [*torchrun.LAUNCHER, "--config", json.dumps(_options(job)), "--"]
         script = ["-m", "benchmarks.gpu.script", job.model, job.engine, "--batch", *map(str, batch)]
-        script += [f"--warmup={job.warmup}", f"--steps={job.steps}", *(["--local-steps"] * (job.method == "cpd"))]
+        script += [f"--warmup={job.warmup}", f"--steps={job.steps}", f"--seed={job.seed}"]
+        if job.method == "cpd":
+            script.append("--local-steps")
         variables = {"OMP_NUM_THREADS": str(max(1, torch.get_num_threads() // (2 * HOSTS)))}
         variables |= shared_gpu_variables(host) | {"NCCL_SOCKET_IFNAME": "eth0"}
         variables["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
@@ -111,9 +116,10 @@ class _Run(ExitStack):
 
 
 def _options(job: Job) -> dict[str, object]:
-    options: dict[str, object] = {"algorithm": job.method}
-    if job.method == "sparse":
-        options["tau"] = 0.125  # The preset would send more in so short a run.
+    algorithm, _, slices = job.method.partition("-")
+    options: dict[str, object] = {"algorithm": algorithm}
+    if slices:
+        options["tau"] = 1 / int(slices)
     if job.engine == "fsdp2":
         options["micro_batches"] = BATCHES[job.model][0]
     return options

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
+from statistics import fmean
 
 from benchmarks.jsonl import Row
-from benchmarks.markdown import markdown
+from benchmarks.markdown import markdown, spread
 
 ENGINES = {
     "alone": "no network",
@@ -30,20 +32,24 @@ def tables(rows: Sequence[Row]) -> str:
 
 
 def _links(rows: Sequence[Row]) -> list[dict[str, str]]:
-    seconds = {row["name"]: row["seconds_per_step"] for row in rows}
-    lines = []
+    seeds_of = defaultdict(list)
     for row in rows:
-        _, model, engine, method, gbits = row["name"].split(":")
+        seeds_of[row["name"].rpartition(":")[0]].append(row)
+    seconds = {name: [row["seconds_per_step"] for row in seeds] for name, seeds in seeds_of.items()}
+    lines = []
+    for name, seeds in seeds_of.items():
+        _, model, engine, method, gbits = name.split(":")
         alone = seconds.get(f"link:{model}:alone:plain:0")
         lines.append(
             {
                 "Model": model,
                 "Setup": _setup(engine, method),
                 "Gbit/s": gbits if int(gbits) else "",
-                "Step (s)": f"{row['seconds_per_step']:.2f}",
-                "Speed, of that without a network": f"{alone / row['seconds_per_step']:.0%}" if alone else "",
-                "Bits per parameter": f"{row['bits_per_parameter']:.1f}",
-                "Peak GPU memory (GB)": f"{row['peak_gpu_bytes'] / 1e9:.1f}",
+                "Seeds": str(len(seeds)),
+                "Step (s)": spread(seconds[name], ".2f"),
+                "Speed, of that without a network": f"{fmean(alone) / fmean(seconds[name]):.0%}" if alone else "",
+                "Bits per parameter": f"{fmean(row['bits_per_parameter'] for row in seeds):.1f}",
+                "Peak GPU memory (GB)": f"{max(row['peak_gpu_bytes'] for row in seeds) / 1e9:.1f}",
             }
         )
     return lines
@@ -74,4 +80,7 @@ def _codecs(rows: Sequence[Row]) -> list[dict[str, str]]:
 
 
 def _setup(engine: str, method: str) -> str:
-    return ENGINES[engine] + ("" if method == "plain" else f" + `{method}`")
+    if method == "plain":
+        return ENGINES[engine]
+    algorithm, _, slices = method.partition("-")
+    return f"{ENGINES[engine]} + `{algorithm}`" + (f" at 1/{slices}" if slices else "")

@@ -34,6 +34,7 @@ def main() -> None:
     parser.add_argument("--batch", type=int, nargs=3, required=True, metavar=("MICRO_BATCHES", "ROWS", "LENGTH"))
     parser.add_argument("--warmup", type=int, required=True, help="the steps before those that are timed")
     parser.add_argument("--steps", type=int, required=True, help="the steps that are timed")
+    parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--local-steps", action="store_true", help="call `decentralize`, as `cpd` requires")
     args = parser.parse_args()
     if args.engine == "zero3":
@@ -43,11 +44,11 @@ def main() -> None:
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     dist.init_process_group("nccl" if device.type == "cuda" and args.engine != "alone" else "gloo")
-    torch.manual_seed(0)
+    torch.manual_seed(args.seed)
     with device:
         model = LlamaForCausalLM(LlamaConfig(**MODELS[args.model]._asdict(), use_cache=False))
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    batches = zipf_tokens(model.config.vocab_size, (args.warmup + args.steps, *args.batch), device)
+    batches = zipf_tokens(model.config.vocab_size, (args.warmup + args.steps, *args.batch), device, args.seed)
     if args.engine == "zero3":
         step = deepspeed_step(model, args.batch)
     else:
@@ -75,9 +76,9 @@ def main() -> None:
     dist.destroy_process_group()
 
 
-def zipf_tokens(vocabulary: int, shape: tuple[int, ...], device: torch.device) -> Tensor:
+def zipf_tokens(vocabulary: int, shape: tuple[int, ...], device: torch.device, seed: int) -> Tensor:
     """Draw this rank's token IDs by Zipf's law, so that the embeddings get realistic gradients."""
-    generator = torch.Generator(device).manual_seed(dist.get_rank())
+    generator = torch.Generator(device).manual_seed(seed * dist.get_world_size() + dist.get_rank())
     frequencies = 1 / torch.arange(1, vocabulary + 1, device=device)
     return torch.multinomial(frequencies, torch.Size(shape).numel(), True, generator=generator).view(shape)
 

@@ -44,7 +44,7 @@ def test_the_script_sends_what_its_method_implies(tmp_path, pattern):
     # Scales, vectors and headers add a fifth to the 4 bits of so small a model.
     expected = {"alone:plain:0": 0, "ddp:allreduce:10": 4.7, "bf16-hook:plain:10": 16, "ddp:plain:10": 32}
     for name, found in bits.items():
-        if (key := name.removeprefix("link:tiny:")) in expected:
+        if (key := name.removeprefix("link:tiny:").removesuffix(":seed0")) in expected:
             assert found == pytest.approx(expected[key], abs=0.5)
 
 
