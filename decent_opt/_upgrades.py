@@ -61,6 +61,22 @@ def with_block_length(saved: dict[str, Any], block: int) -> dict[str, Any]:
     return {**saved, "block": block} if isinstance(saved.get("block"), str) else saved
 
 
+def digested_by_0_6_0(dataset: Any, length: int, uses_tokens: bool) -> object:
+    """Return what the digest in a job's record covered of its training set, up to 0.6.0."""
+    rows = range(0, length, length // 2**20 + 1)
+    if isinstance(dataset, list | tuple) and uses_tokens:
+        return dataset[:: rows.step]
+    if not (hasattr(dataset, "select") and hasattr(dataset, "features")):
+        return length
+    types = {field.name: str(field.type) for field in dataset.features.arrow_schema}
+    columns = [name for name in types if "binary" not in types[name]]
+    if any(name.endswith("_ids") for name in columns):
+        columns = [name for name in columns if ("string" in types[name]) != uses_tokens]
+    if not columns:
+        return length if uses_tokens else None
+    return dataset.with_format("numpy", columns).select(rows, keep_in_memory=True).iter(1024)
+
+
 # -- methods ----------------------------------------------------------------------------------------------------------
 # Up to 0.6.0, options could select the method. `sparse` was stored as `blocks`, and `onebit` as `cpd` with a preset.
 
@@ -280,6 +296,19 @@ def upgrade_config(state: dict[str, Any], defaults: Mapping[str, Any]) -> None:
         names = names - reset
     state["__dict__"] = {name: value for name, value in values.items() if name not in RETIRED_OPTIONS}
     state["__pydantic_fields_set__"] = names - RETIRED_OPTIONS
+
+
+def upgrade_wrapper(attributes: dict[str, Any], group: Mapping[str, Any]) -> None:
+    """Upgrade the options of an unpickled `Decentralized` in place, given its first parameter group."""
+    config = attributes["_config"]
+    has_started = attributes["_at_start"] is not None and "decent_step" in group
+    is_onebit = has_started and getattr(config, "algorithm", None) == "onebit"
+    # Up to 0.6.0, this name ran PD-SGDM for optimizers such as Schedule-Free.
+    if is_onebit and upgrade_method(method_in_group(group))["name"] == "pd":
+        attributes["_config"] = config.load(config, algorithm="pd")
+    # Up to 0.6.0, the user's options were stored only if the all-reduce was a default, under another key.
+    default = attributes.pop("_default", None)
+    attributes.setdefault("_requested", attributes["_config"] if default is None else default.requested)
 
 
 class Retired:

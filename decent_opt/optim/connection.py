@@ -10,6 +10,7 @@ from weakref import ref
 import torch
 import torch.distributed as dist
 
+from decent_opt._upgrades import upgrade_wrapper
 from decent_opt.communication import Hosts, Transport
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, resolve_method, with_local_steps
@@ -231,14 +232,7 @@ class ConnectedOptimizer(OptimizerWrapper):
         follow_scalers()  # A copy connects in its first step, which a scaler may already have entered.
         super().__setstate__(state)
         self.state.update(self.__dict__.pop("_bare", {}))
-        if self._at_start is not None and getattr(self._config, "algorithm", None) == "onebit":
-            # Up to version 0.6.0, this name ran PD-SGDM for optimizers such as Schedule-Free.
-            saved = saved_method(self.param_groups[0])
-            if saved is not None and saved.name == "pd":
-                self._config = DecentConfig.load(state["_config"], algorithm="pd")
-        # Up to version 0.6.0, the user's options were stored only if the all-reduce was a default, under another key.
-        default = self.__dict__.pop("_default", None)
-        self.__dict__.setdefault("_requested", self._config if default is None else default.requested)
+        upgrade_wrapper(vars(self), self.param_groups[0])
         if "_steps" in state:
             for parameter in parameters_of(self.base):
                 add_hook(parameter, partial(_connect_in_backward, ref(self)))

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from transformers.trainer_utils import has_length
 
+from decent_opt._upgrades import digested_by_0_6_0
 from decent_opt.integrations._internal.hugging_face.fingerprints import digest, is_file_path
 
 _SUFFIX = " (format 2)"
@@ -48,20 +49,7 @@ def is_of_0_6_0(value: str) -> bool:
 
 def data_digest_of_0_6_0(dataset: Any, uses_tokens: bool) -> str:
     """Return the digest that version 0.6.0 has stored, to compare a job with its checkpoints."""
-    length = len(dataset) if has_length(dataset) else 0
-    rows = range(0, length, length // _MAX_ROWS + 1)
-    if isinstance(dataset, list | tuple) and uses_tokens:
-        return digest(dataset[:: rows.step], skips_paths=True)
-    if not (hasattr(dataset, "select") and hasattr(dataset, "features")):
-        return digest(length)
-    types = {field.name: str(field.type) for field in dataset.features.arrow_schema}
-    columns = [name for name in types if "binary" not in types[name]]
-    if any(name.endswith("_ids") for name in columns):
-        columns = [name for name in columns if ("string" in types[name]) != uses_tokens]
-    if not columns:
-        return digest(length if uses_tokens else None)
-    batches = dataset.with_format("numpy", columns).select(rows, keep_in_memory=True).iter(1024)
-    return digest(batches, skips_paths=True)
+    return digest(digested_by_0_6_0(dataset, len(dataset) if has_length(dataset) else 0, uses_tokens), skips_paths=True)
 
 
 def _content(dataset: Any, uses_tokens: bool) -> object:
