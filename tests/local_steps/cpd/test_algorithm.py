@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import math
 from typing import Any
 
 import pytest
@@ -158,7 +159,7 @@ def any_base(rank: int, kind: str, dtype: torch.dtype) -> tuple[float, float]:
 def test_any_base_and_sixteen_bits(kind: str, dtype: torch.dtype) -> None:
     for distance, size in run_ranks(any_base, 4, "loopback", (kind, dtype)):
         assert 0 < distance < 0.5
-        assert size == size
+        assert math.isfinite(size)
 
 
 def frozen(rank: int) -> list[int]:
