@@ -20,9 +20,10 @@ from decent_opt.local_steps.adam.local_correction import correct_second_moment_,
 from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.local_steps.mean_gradients import BITS, ConnectMean, GradientMean, average_gradients_
 from decent_opt.local_steps.messages.stats import exact_average_stats
-from decent_opt.local_steps.peer_loss import Surviving, UnevenData
+from decent_opt.local_steps.peer_loss import Surviving
 from decent_opt.local_steps.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.local_steps.state.period_fit import is_rate_high
+from decent_opt.local_steps.uneven_data import UnevenData
 from decent_opt.replica.optimizer_step import Closure, Scaling, called, needs_closure, scaled_step
 
 logger = logging.getLogger(__name__)

@@ -1,4 +1,4 @@
-"""What a worker does when a peer dies, or when the data of some workers runs out.
+"""What a worker does when a peer dies.
 
 By default, a lost peer raises `PeerLost` on every rank. With `on_peer_loss="continue"`, `PeerLossRecovery` catches it:
 
@@ -18,8 +18,6 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
-import torch
-
 from decent_opt.communication import (
     DistributedTransport,
     RollCall,
@@ -31,7 +29,6 @@ from decent_opt.communication import (
 from decent_opt.communication.transport import DEFAULT_TIMEOUT
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError, PeerLost
-from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.replica.transports import Transports
 from decent_opt.topology import Topology
 
@@ -130,51 +127,3 @@ class PeerLossRecovery:
     def close(self) -> None:
         """Stop answering roll calls."""
         self._roll.close()
-
-
-class UnevenData:
-    """Tracks whether any worker still has batches; this implements `optimizer.join()`.
-
-    Attributes:
-        has_batches: whether this worker has batches left; None outside `until_all_are_done`.
-        over: whether all workers have run out of batches.
-        may_be_uneven: False for the ranks of one island, which must take all steps together.
-    """
-
-    def __init__(self, algorithm: Algorithm) -> None:
-        self.algorithm = algorithm
-        self.has_batches: bool | None = None
-        self.over = False
-        self.may_be_uneven = True
-
-    @contextmanager
-    def until_all_are_done(self, empty_step: Callable[[], object]) -> Iterator[None]:
-        """After the block, call `empty_step` until no worker has a batch left. All workers leave at the same step.
-
-        Raises:
-            ConfigError: this worker's data may not be uneven.
-        """
-        if not self.may_be_uneven:
-            raise ConfigError(
-                "Islands must have one rank to use join() with meet, got several. Give all ranks the same number of "
-                "batches."
-            )
-        self.has_batches = True
-        self.over = self.algorithm.transport.size == 1
-        try:
-            yield
-            self.has_batches = False
-            while not self.over:
-                empty_step()
-        finally:
-            self.has_batches = None
-            self.over = False
-
-    def anyone_goes_on(self) -> bool:
-        """Return whether any worker has batches. Call it before each exchange; collective in `until_all_are_done`."""
-        if self.has_batches is None or self.over:
-            return not self.over
-        active = torch.tensor([float(self.has_batches)]).to(self.algorithm.replica.device)
-        self.algorithm.transport.average_([active])
-        self.over = not bool(active)
-        return not self.over

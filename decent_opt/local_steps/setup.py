@@ -2,17 +2,42 @@
 
 from __future__ import annotations
 
+import logging
+
 from decent_opt._private_api import LOCAL_STEPS
+from decent_opt._upgrades import upgrade_state
 from decent_opt.communication.transport import weights_of
 from decent_opt.config import DecentConfig
+from decent_opt.config.method import ResolvedMethod, resolve_method
 from decent_opt.errors import ConfigError
+from decent_opt.local_steps.adam.detect import LearnsFromAverages
 from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
 from decent_opt.local_steps.cpd.algorithm import CPDSGDMAlgorithm
 from decent_opt.local_steps.pd.algorithm import PDSGDMAlgorithm
 from decent_opt.local_steps.state.replica import Replica
+from decent_opt.local_steps.state.saved_method import saved_method
 from decent_opt.replica.transports import Transports
 from decent_opt.topology import make_topology
 from decent_opt.topology.base import WeightedTopology
+
+logger = logging.getLogger(__name__)
+
+
+def method_to_run(replica: Replica, requested: DecentConfig, is_first: bool) -> ResolvedMethod:
+    """Return the method of the requested options, or that of the optimizer's state if the run continues it.
+
+    This also upgrades the state of an earlier release, and says so on the first worker.
+    """
+    replica.check_not_empty()
+    if isinstance(replica.optimizer, LearnsFromAverages):  # Its rules depend on the period, and count periods.
+        requested = requested.with_fixed_period()
+    method = resolve_method(requested, saved_method(replica.optimizer.param_groups[0]))
+    if upgrade_state(replica, method.config.averaged_moment) and is_first:
+        logger.warning(
+            "The resumed run was saved by an earlier onebit, with a global model. It continues as CPD-SGDM, from "
+            "the average of its replicas and with its optimizer state."
+        )
+    return method
 
 
 def make_setup(replica: Replica, config: DecentConfig, transports: Transports) -> AlgorithmSetup:

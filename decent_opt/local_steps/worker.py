@@ -27,12 +27,11 @@ from torch import Tensor
 from torch.nn.utils import clip_grad_norm_  # bound here because `decent_opt.run` patches it
 
 from decent_opt._compile import untraced
-from decent_opt._upgrades import upgrade_state
 from decent_opt.communication import DistributedTransport, Transport, agreement
 from decent_opt.communication.survey import one_worker_per_host, survey
 from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
-from decent_opt.config.method import ResolvedMethod, resolve_method
+from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError, DecentError, PeerLost
 from decent_opt.local_steps.adam.detect import LearnsFromAverages
 from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
@@ -45,9 +44,9 @@ from decent_opt.local_steps.hosts import JOIN, HostWorkers
 from decent_opt.local_steps.local_step import LocalStep
 from decent_opt.local_steps.mean_gradients import ConnectMean
 from decent_opt.local_steps.messages.stats import exact_average_stats
-from decent_opt.local_steps.peer_loss import ElasticGroup, PeerLossRecovery, UnevenData
+from decent_opt.local_steps.peer_loss import ElasticGroup, PeerLossRecovery
 from decent_opt.local_steps.scaled_steps import ScaledSteps, clip_for_mean
-from decent_opt.local_steps.setup import make_setup, make_setup_after_regrouping
+from decent_opt.local_steps.setup import make_setup, make_setup_after_regrouping, method_to_run
 from decent_opt.local_steps.state import param_groups
 from decent_opt.local_steps.state.buffers import NonOptimizedTensors
 from decent_opt.local_steps.state.moves import Placement, follow_aliases
@@ -55,6 +54,7 @@ from decent_opt.local_steps.state.param_groups import DUE, GAMMA, OUTER, PERIOD,
 from decent_opt.local_steps.state.replica import Replica
 from decent_opt.local_steps.state.saved_method import enter_method, saved_method
 from decent_opt.local_steps.state.sharding import ShardedState, check_part
+from decent_opt.local_steps.uneven_data import UnevenData
 from decent_opt.monitoring import Monitor
 from decent_opt.monitoring.description import Method
 from decent_opt.replica.collectives import broadcast_
@@ -122,7 +122,7 @@ class Worker:
         self.replica = Replica(optimizer, model)
         self._monitor = monitor
         self._closed = False
-        self._is_as_trained = False
+        self._placement = Placement(optimizer)
         self._state_created = False
         fresh = at_start is None
         learner = optimizer if isinstance(optimizer, LearnsFromAverages) else None
@@ -131,7 +131,7 @@ class Worker:
         try:
             if isinstance(config, DecentConfig):
                 self.requested = config
-                self.method = self._resolve(transport.rank == 0)
+                self.method = method_to_run(self.replica, config, transport.rank == 0)
                 config = self.method.config
         except ConfigError as error:
             config = error
@@ -182,23 +182,6 @@ class Worker:
         self.auto_period = AutoPeriod()
         self.high_rate = HighRate(self.algorithm, self.auto_period)
         self.averages = Consensus(self.algorithm, self._surviving, self.sharded_state)
-
-    def _resolve(self, is_first: bool) -> ResolvedMethod:
-        """Return the method of the requested options, or that of the optimizer's state if the run continues it.
-
-        This also upgrades the state of an earlier release, and says so on the first worker.
-        """
-        self.replica.check_not_empty()
-        config = self.requested
-        if isinstance(self.optimizer, LearnsFromAverages):  # Its rules depend on the period, and count periods.
-            config = config.with_fixed_period()
-        method = resolve_method(config, saved_method(self.optimizer.param_groups[0]))
-        if upgrade_state(self.replica, method.config.averaged_moment) and is_first:
-            logger.warning(
-                "The resumed run was saved by an earlier onebit, with a global model. It continues as CPD-SGDM, from "
-                "the average of its replicas and with its optimizer state."
-            )
-        return method
 
     def _make_algorithm(self, setup: AlgorithmSetup) -> Algorithm:
         self._default_gamma = setup.gamma
@@ -291,7 +274,7 @@ class Worker:
             )
         self.follow_moves()
         self.scaled_steps.restore()  # The last step may have raised.
-        self._placement = Placement(self.optimizer)
+        self._placement.record()
         if self.elastic is not None:
             self.elastic.before_step()
         self.replica.note_gradients()
@@ -314,18 +297,9 @@ class Worker:
         if self.hosts.is_active and self.hosts.is_check_due():
             self._check_hosts(averages=True)
         if self.follow_rate() and self.data.anyone_goes_on():
-            if self.data.has_batches is not None:
-                self._share_rates(base)
+            self.data.share_rates(base)
             closure = self.local_step.use_mean_gradients(base, scaling, closure)
         return closure
-
-    def _share_rates(self, base: torch.optim.Optimizer) -> None:
-        """Give a worker without batches, whose scheduler stands still, the others' learning rates. Collective."""
-        own = [float(group["lr"]) for group in base.param_groups] if self.data.has_batches else None
-        rates = next(filter(None, self.transport.gather(own)))
-        if own is None:
-            for group, rate in zip(base.param_groups, rates, strict=True):
-                group["lr"] = group["lr"].fill_(rate) if isinstance(group["lr"], Tensor) else rate
 
     def follow_rate(self) -> bool:
         """Return whether the coming update must use the quantized mean of the gradients. Collective in some steps."""
@@ -393,25 +367,16 @@ class Worker:
 
     def follow_moves(self) -> None:
         """Make the optimizer refer to the model's present weights, which the script may have moved or cast."""
-        if not self._is_as_trained:
-            follow_aliases(self.optimizer)
+        self._placement.follow()
 
     def finish_round(self) -> None:
         """Wait for the round in flight, if there is one, and complete it."""
         with self.as_trained():
             self.algorithm.finish_round()
 
-    @contextmanager
-    def as_trained(self) -> Iterator[None]:
+    def as_trained(self) -> AbstractContextManager[None]:
         """Put the parameters back where the last step had them, for work between two steps."""
-        self.follow_moves()
-        was_as_trained = self._is_as_trained
-        self._is_as_trained = True
-        try:
-            with self._placement.restored(self.non_optimized.buffers()):
-                yield
-        finally:
-            self._is_as_trained = was_as_trained
+        return self._placement.restored(self.non_optimized.buffers())
 
     def record_gradient_average(self, sent: int, began: float, gradients: Sequence[Tensor]) -> None:
         """Record an exact average of gradients that an integration started at `began` and has just finished."""
@@ -485,7 +450,7 @@ class Worker:
         """Adopt a state after `load_state_dict`, including the method that it was saved with."""
         if self.sharded_state is not None:
             self.sharded_state.take_own()
-        method = self._resolve(self.transport.rank == 0)
+        method = method_to_run(self.replica, self.requested, self.transport.rank == 0)
         if (saved := saved_method(self.optimizer.param_groups[0])) is not None and self.transport.rank == 0:
             saved.warn_of_changes(method.config)
         self._continue_as(method)
@@ -515,7 +480,7 @@ class Worker:
                 group.pop(param_groups.SHARD, None)
                 group.pop(param_groups.KEEPERS, None)
         self._state_created = False
-        self._placement = Placement(self.optimizer)
+        self._placement.record()
         self._in_warmup = in_force[STEP] < in_force[WARMUP]
 
     def _replace_algorithm(self, setup: AlgorithmSetup) -> None:
