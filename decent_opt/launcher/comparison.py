@@ -35,7 +35,6 @@ from decent_opt.monitoring.measurement import UNTIMED_STEPS
 
 TIMED_STEPS = 5  # of each kind
 _SETTLING_STEPS = 2  # after a change: the step in which it happens, and one that connects and allocates
-PLAIN_STEPS = _SETTLING_STEPS + TIMED_STEPS
 CLEAR_GAIN = 1.1  # Unasked, compression stays only if it beats the noise of five steps, because it is lossy.
 CERTAIN_GAIN = 3  # If the plain transfers alone take this many compressed steps, timing them would only waste time.
 _STAYS_PLAIN = "compare stays plain"

@@ -7,6 +7,8 @@ prints its summary before a call returns. Several actors may also share each GPU
 from __future__ import annotations
 
 import sys
+import threading
+import time
 from collections.abc import Callable
 from functools import wraps
 from pathlib import Path
@@ -15,10 +17,11 @@ from typing import Any
 from decent_opt._patching import after_import, patch
 from decent_opt._private_api import RAY_ACTORS
 from decent_opt.collectives import host_claims
-from decent_opt.monitoring.report import summarize_between_calls
+from decent_opt.monitoring.process import process
 
 _MANAGER = "ray._private.function_manager"
 _SOCKET_FLAG = "--raylet-name="
+_CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
 
 
 def adapt_ray_worker() -> None:
@@ -46,7 +49,22 @@ def _then_summarize(executor: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(executor)  # Ray reads its attributes.
     def execute(*args: Any, **kwargs: Any) -> Any:
         result = executor(*args, **kwargs)
-        summarize_between_calls()
+        _summarize_between_calls()
         return result
 
     return execute
+
+
+def _summarize_between_calls() -> None:
+    """Print the summary so far in a process that serves remote calls, and may be killed after any of them.
+
+    It does so at most once a minute, unless a thread has trained and ended, and never while another thread trains.
+    """
+    thread = process.training_thread
+    if thread is None or process.leader is None:
+        return
+    is_due = thread is threading.current_thread() and time.monotonic() - process.call_summary_time >= _CALL_SECONDS
+    if is_due or not thread.is_alive():
+        process.training_thread = None
+        process.call_summary_time = time.monotonic()
+        process.leader.summarize_so_far()

@@ -60,7 +60,7 @@ class Process:
     leader: Any = None  # the report that prints
     unrecorded: Costs = field(default_factory=Costs)  # of forward passes, which the next step of any model includes
     extra_traffic: Costs = field(default_factory=Costs)  # the sum of all traffic that no `RoundRecord` has
-    training_thread: threading.Thread | None = None  # which has taken a step since `summarize_between_calls` printed
+    training_thread: threading.Thread | None = None  # which has taken a step since a Ray actor's last summary
     call_summary_time: float = -math.inf
     host_bytes: int = 0  # that have left this host through decent-opt
 

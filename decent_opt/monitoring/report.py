@@ -49,23 +49,7 @@ _STEADY_STEPS = 40  # timed ones, before any advice
 _EXPORT_STEPS = 50  # between summaries in the metrics file, because a job that is killed writes no final one
 _TRAFFIC_STEPS = 20  # before the host's traffic is judged, unless the run ends earlier
 _SHARE_STEPS = 16  # within which `tau="auto"` takes a share that the run's length has begun to allow
-_CALL_SECONDS = 60.0  # between the summaries that follow an actor's calls
 _IDLE_LEADER_STEPS = 8  # A report becomes the leader after this many steps in which its leader took none.
-
-
-def summarize_between_calls() -> None:
-    """Print the summary so far in a process that serves remote calls, and may be killed after any of them.
-
-    It does so at most once a minute, unless a thread has trained and ended, and never while another thread trains.
-    """
-    thread = process.training_thread
-    if thread is None or process.leader is None:
-        return
-    is_due = thread is threading.current_thread() and time.monotonic() - process.call_summary_time >= _CALL_SECONDS
-    if is_due or not thread.is_alive():
-        process.training_thread = None
-        process.call_summary_time = time.monotonic()
-        process.leader.summarize_so_far()
 
 
 class RunReport:
@@ -265,9 +249,7 @@ class RunReport:
         self._is_new = False
         self._is_running = False
         announcements.note_pause_ended(self)  # A run that ends while paused must not silence the warnings of the next.
-        if (
-            measurement.exchanges and not self._steps
-        ):  # The script updates its weights without one of torch's optimizers.
+        if measurement.exchanges and not self._steps:  # The script updates its weights without a torch optimizer.
             exchanges = format_count(measurement.exchanges, "gradient exchange")
             self.note(f"{exchanges} in total: {self._describe_bytes(measurement.step)}")
             self._take_step()
