@@ -19,7 +19,11 @@ from tests.integrations.engines import Ddp, Fsdp1, Fsdp2, Megatron, Model, Zero,
 from tests.integrations.hugging_face.environment import launched as accelerate_environment
 from tests.integrations.hugging_face.small_trainer import Texts, gpt2
 
-LOCAL_STEPS = ("decent_opt.local_steps", "decent_opt.optim")
+
+def is_of_local_steps(module):
+    """Their stored state does not count, because the default method must recognize it in a checkpoint."""
+    is_state = f"{module}.".startswith("decent_opt.local_steps.state.")
+    return module.startswith(("decent_opt.local_steps.", "decent_opt.optim")) and not is_state
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +44,7 @@ def without_local_steps():
     calls = set()
 
     def record(frame, *_):
-        if (module := str(frame.f_globals.get("__name__"))).startswith(LOCAL_STEPS):
+        if is_of_local_steps(module := str(frame.f_globals.get("__name__"))):
             calls.add(f"{module}.{frame.f_code.co_name}")
 
     sys.settrace(record)
@@ -137,4 +141,4 @@ def test_only_models_with_replicas_build_an_allreduce(own_ranks, driver, count):
 def test_the_launcher_does_not_import_local_steps():
     code = "import sys, decent_opt; decent_opt.enable(); print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120)
-    assert [module for module in result.stdout.split() if module.startswith(LOCAL_STEPS)] == []
+    assert list(filter(is_of_local_steps, result.stdout.split())) == []

@@ -1,1 +1,1 @@
-"""The average of the workers' replicas, exact or compressed, for evaluations, saves and resumed runs."""
+"""The average of the workers' replicas, exact or compressed, for evaluations and saves."""

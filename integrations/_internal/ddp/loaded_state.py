@@ -16,7 +16,7 @@ from decent_opt._compile import untraced
 from decent_opt.communication import connect, time_limit
 from decent_opt.config.buckets import BUCKET_MB
 from decent_opt.config.method import warn_of_average
-from decent_opt.local_steps.averages.replica_mean import average_replicas_, has_state_of_local_steps, remove_own_entries
+from decent_opt.local_steps.state.replica_mean import average_replicas_, has_state_of_local_steps, remove_own_entries
 from decent_opt.monitoring.optimizer_events import members_of
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.process import is_decentralized, process

@@ -37,7 +37,7 @@ from decent_opt.integrations._internal.deepspeed.checkpoint import replica_folde
 from decent_opt.integrations._internal.deepspeed.global_settings import warn_if_batch_changed
 from decent_opt.integrations._internal.deepspeed.partitions import Partition, repartition, repartition_frozen
 from decent_opt.integrations._internal.distributed import raise_on_all_ranks
-from decent_opt.local_steps.averages.replica_mean import mean_of
+from decent_opt.local_steps.state.replica_mean import mean_of
 
 _FROZEN = "frozen_param_fragments"
 _SAMPLE = 1024  # the number of master weights by which hosts compare their copies of a checkpoint
