@@ -13,10 +13,12 @@ With `order="fresh"`, as in Choco-SGD, a round blocks and runs steps 2, 3 and 1.
 
 `CPDSGDMAlgorithm.exchange` follows these steps, and `gossip.py` has their arithmetic. Buffers have no public copies and
 are not mixed in rounds; `consensus_()` averages them. With `scale_steps`, a message also carries a sample of the
-sender's gradient (`local_steps/step_scale.py`).
+sender's gradient (`step_scale.py`).
 """
 
 from __future__ import annotations
+
+import math
 
 import torch
 from torch import Tensor
@@ -26,18 +28,17 @@ from decent_opt.config import DecentConfig
 from decent_opt.local_steps.algorithm import Algorithm, AlgorithmSetup
 from decent_opt.local_steps.cpd.bucket import BucketState
 from decent_opt.local_steps.cpd.codec_time import seconds_per_element
-from decent_opt.local_steps.cpd.gamma import GammaTuner
+from decent_opt.local_steps.cpd.gamma import ErrorMonitor, GammaTuner
 from decent_opt.local_steps.cpd.gossip import CompressedGossip
-from decent_opt.local_steps.cpd.reference_copies import (
-    ErrorMonitor,
-    ModelBuckets,
-    ReferenceCopies,
+from decent_opt.local_steps.cpd.model_buckets import ModelBuckets
+from decent_opt.local_steps.cpd.reference_copies import ReferenceCopies
+from decent_opt.local_steps.cpd.setup import (
     check_message_path,
+    check_topology,
     compile_kernels,
-    found_nonfinite,
+    compressor_and_gamma,
     transport_for_deltas,
 )
-from decent_opt.local_steps.cpd.setup import check_topology, compressor_and_gamma
 from decent_opt.local_steps.messages.stats import RoundStats
 from decent_opt.local_steps.state.buffers import NonOptimizedTensors
 from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY
@@ -152,7 +153,7 @@ class CPDSGDMAlgorithm(Algorithm):
     def _recover(self, stats: RoundStats, round: int) -> None:
         """Replace non-finite parameters by the weighted mean of the neighbors' public copies."""
         restored = []
-        if found_nonfinite(stats):
+        if _found_nonfinite(stats):
             self.gossip.complete_consensus_terms()
             restored = self._copies.restore_nonfinite(self.gossip.peers.self_weight)
         self.recovery.handle(restored, stats, self.transport, round, not stats.empty_from)
@@ -198,3 +199,8 @@ class CPDSGDMAlgorithm(Algorithm):
     def codec_seconds_per_element(self) -> float:
         numel = sum(p.numel() for p in self.replica.trainable().values())
         return seconds_per_element(self.compressor, numel, len(self.gossip.peers.receive), self.replica.device)
+
+
+def _found_nonfinite(stats: RoundStats) -> bool:
+    """Return whether encoding found non-finite parameters that have not been handled yet."""
+    return stats.norms is not None and not stats.reported and not math.isfinite(stats.norms.read().tolist()[0])

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from decent_opt.compression import make_compressor
-from decent_opt.local_steps.cpd.reference_copies import ModelBuckets
+from decent_opt.local_steps.cpd.model_buckets import ModelBuckets
 from decent_opt.local_steps.state.optimizer_state import CONSENSUS_TERM, COPY, OwnState
 from decent_opt.local_steps.state.replica import Replica
 from decent_opt.replica import bucket
