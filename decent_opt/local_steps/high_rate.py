@@ -15,11 +15,10 @@ optimizers, such as SGD, always take local steps.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import cast
 
 import torch
-from torch import Tensor
 
 from decent_opt.config.shares import highest_rate
 from decent_opt.local_steps.algorithm import Algorithm
@@ -27,6 +26,7 @@ from decent_opt.local_steps.auto_period import AutoPeriod
 from decent_opt.local_steps.hosts import merge_adam_moments_
 from decent_opt.local_steps.known_updates import Group, Update, known_updates, uses_rate
 from decent_opt.local_steps.mean_gradients import BITS
+from decent_opt.local_steps.state.nonfinite import plain_tensors
 from decent_opt.local_steps.state.param_groups import STEP, WARMUP
 from decent_opt.local_steps.state.period_fit import follows_rate, is_rate_high, write_rate
 from decent_opt.local_steps.state.replica import OWN_PREFIX
@@ -119,7 +119,7 @@ class HighRate:
         keys = transport.gather({name: sorted(state) for name, state in states.items()})
         shared = [state for name, state in states.items() if all(one.get(name) == sorted(state) for one in keys)]
         sent = merge_adam_moments_(transport, shared, algorithm.bucket_bytes)
-        tensors = [part for state in shared for key in sorted(state) for part in _plain_tensors(state[key])]
+        tensors = [part for state in shared for key in sorted(state) for part in plain_tensors(state[key])]
         broadcast_(transport, tensors, algorithm.bucket_bytes)
         if transport.rank == 0:
             sent += sum(tensor.nbytes for tensor in tensors)
@@ -144,10 +144,3 @@ class HighRate:
 def _peak_rate(group: Group) -> float:
     """Return the highest rate that is in force or that a scheduler has declared."""
     return max(float(group[name]) for name in ("lr", "initial_lr", "max_lr") if group.get(name) is not None)
-
-
-def _plain_tensors(value: object) -> Sequence[Tensor]:
-    """Return the tensors that hold a state entry. A quantized moment has several."""
-    if hasattr(value, "__tensor_flatten__"):
-        return [part for name in value.__tensor_flatten__()[0] for part in _plain_tensors(getattr(value, name))]
-    return [value] if isinstance(value, Tensor) else []

@@ -121,6 +121,10 @@ class Bucket:
         for tensor, piece in self.scattered:
             piece.view(tensor.shape).copy_(tensor)  # the tensor may have changed since the bucket was built
 
+    def cut_alike(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        """Split other tensors, which are indexed like the bucket's own, into the same pieces."""
+        return [flatten(tensors[index])[0][start:stop] for index, start, stop in self.spans]
+
     def split(self, values: Tensor) -> list[Tensor]:
         """Split a flat tensor of shape (numel,) into one view per piece."""
         return list(values.split([piece.numel() for piece in self.pieces]))

@@ -11,7 +11,7 @@ from torch import Tensor
 from decent_opt.compression import Compressor, Layout, row_of
 from decent_opt.errors import ConfigError
 from decent_opt.local_steps.cpd.fused_ops import CpuSignOps, TritonOps, TritonSignOps
-from decent_opt.replica.bucket import ALL, Bucket, Fragment, flatten
+from decent_opt.replica.bucket import ALL, Bucket, Fragment
 
 
 @dataclass(frozen=True)
@@ -71,8 +71,8 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
         buckets = fragment.buckets([m.x for _, m in group], bucket_bytes, [m.remainder for _, m in group], rows)
         for bucket in buckets:
             runs = [(stop - start, _row(start, stop, rows[i])) for i, start, stop in bucket.spans]
-            copies = cut_alike(bucket, [m.copy for _, m in group])
-            corrections = cut_alike(bucket, [m.pull for _, m in group])
+            copies = bucket.cut_alike([m.copy for _, m in group])
+            corrections = bucket.cut_alike([m.pull for _, m in group])
             bucket.spans = [(group[i][0], start, stop) for i, start, stop in bucket.spans]
             layout = Layout.join(runs)
             ops = (
@@ -82,11 +82,6 @@ def cut(mixables: Sequence[Mixable], bucket_bytes: int, fragment: Fragment = ALL
             )
             states.append(BucketState(bucket, layout, compressor, copies, corrections, ops))
     return states
-
-
-def cut_alike(bucket: Bucket, tensors: Sequence[Tensor]) -> list[Tensor]:
-    """Split other tensors, which are indexed like the bucket's own, into the same pieces as the bucket."""
-    return [flatten(tensors[i])[0][start:stop] for i, start, stop in bucket.spans]
 
 
 class Scratch:

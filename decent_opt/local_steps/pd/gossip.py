@@ -33,7 +33,7 @@ from decent_opt.communication import Transport
 from decent_opt.communication.transport import senders_of
 from decent_opt.local_steps.messages.stats import RoundStats
 from decent_opt.local_steps.pd.bucket_exchange import BucketExchange
-from decent_opt.replica.bucket import Bucket, Fragment, flatten, make_buckets
+from decent_opt.replica.bucket import Bucket, Fragment, make_buckets
 from decent_opt.topology import Peers, Topology
 
 
@@ -275,7 +275,7 @@ class OverlappedGossip(_GossipBase):
             else:
                 if exchange.lost is not None:
                     bucket.add(torch.zeros_like(correction), exchange.lost)  # on the CPU, x was already zeroed
-                torch._foreach_copy_(_parts(bucket, into), bucket.split(correction))
+                torch._foreach_copy_(bucket.cut_alike(into), bucket.split(correction))
         self._stats.estimate_spread(norms, self._peers, self._fragment.parts)
         self._exchanges = ()
         return self._stats
@@ -292,8 +292,4 @@ def apply_corrections(
 ) -> None:
     """Apply the corrections stored by `OverlappedGossip.finish(into=...)`, bit-identically to `finish` itself."""
     for bucket in make_buckets(tensors, bucket_bytes, remainders):
-        bucket.add(torch.cat(_parts(bucket, corrections)))
-
-
-def _parts(bucket: Bucket, corrections: Sequence[Tensor]) -> list[Tensor]:
-    return [flatten(corrections[index])[0][start:stop] for index, start, stop in bucket.spans]
+        bucket.add(torch.cat(bucket.cut_alike(corrections)))

@@ -116,7 +116,7 @@ def nothing_left(whose: str, stats: RoundStats, transport: Transport, round: int
 def clean_state_(optimizer: torch.optim.Optimizer, parameter: Tensor) -> None:
     """Zero the non-finite values in a parameter's optimizer state and restart its outer momentum."""
     for value in optimizer.state.get(parameter, {}).values():
-        for part in _plain_tensors(value):
+        for part in plain_tensors(value):
             if part.is_floating_point() or part.is_complex():
                 part.nan_to_num_(nan=0.0, posinf=0.0, neginf=0.0)
     if outer_momentum.X_PREV in optimizer.state.get(parameter, {}):
@@ -134,7 +134,7 @@ def restore_from_copies_(optimizer: torch.optim.Optimizer, parameter: Tensor, se
         entries[REMAINDER].copy_(value - parameter.detach())
 
 
-def _plain_tensors(value: object) -> Iterator[Tensor]:
+def plain_tensors(value: object) -> Iterator[Tensor]:
     """Yield the plain tensors in a state entry.
 
     A tensor subclass, such as an 8-bit moment, may wrap several tensors and support only a few operations.
@@ -142,6 +142,6 @@ def _plain_tensors(value: object) -> Iterator[Tensor]:
     flatten = getattr(value, "__tensor_flatten__", None)
     if flatten is not None:
         for name in flatten()[0]:
-            yield from _plain_tensors(getattr(value, name))
+            yield from plain_tensors(getattr(value, name))
     elif isinstance(value, Tensor):
         yield value
