@@ -23,7 +23,7 @@ from decent_opt.monitoring.process import process as monitoring
 from decent_opt.testing import RankPool
 from tests.helpers import budget, preload
 
-FRAMEWORK_FOLDERS = {"differential", "integrations", "recipes"}
+FRAMEWORK_FOLDERS = {"differential", "integrations", "launcher", "recipes", "sparse"}
 # Their files take long even if they have few tests, because they start interpreters or train with a framework.
 SLOW_FOLDERS = FRAMEWORK_FOLDERS | {
     "benchmarks",
@@ -77,6 +77,16 @@ def ranks(session_pool: RankPool) -> Iterator[RankPool]:
     _replace_patched_ranks(session_pool)
     session_pool.release_groups()
     _replace_leaking_ranks(session_pool, MAX_THREADS_BETWEEN_MODULES)
+
+
+@pytest.fixture(scope="module")
+def own_ranks() -> Iterator[RankPool]:
+    """Yield a pool for one module whose tests leave something in their ranks that would affect other modules.
+
+    Meshes leak process groups, and reverting the launcher's patches also removes those on which other tests rely.
+    """
+    with RankPool(timeout=200, patience=5) as pool:
+        yield pool
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,8 @@ from torch import Tensor
 from decent_opt import checkpoint
 from decent_opt.checkpoint.parts import save_together
 from decent_opt.testing import RankFailed, run_ranks
-from tests.checkpoint.training import flat, made, moments, saved, train
+from tests.checkpoint.training import made, moments, saved, train
+from tests.helpers.training import flat
 
 pytestmark = pytest.mark.timeout(60)
 

@@ -12,7 +12,8 @@ import torch
 from decent_opt import checkpoint, decentralize
 from decent_opt.config import method
 from decent_opt.testing import RankPool
-from tests.integrations.ddp.small_ddp import batch, flat, net, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, train
 
 PARTS = {"algorithm": "onebit", "period": 2, "parts": 2}
 OUTER_MOMENTUM = {"algorithm": "onebit", "outer_momentum": 0.3, "period": 2, "parts": 2}

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from decent_opt import Decentralized, checkpoint
 from decent_opt.testing import seeded
+from tests.helpers.training import flat
 
 ADAMW, CPD = {"lr": 0.01}, {"algorithm": "cpd-paper", "period": 2, "compressor": "sign"}
 
@@ -25,10 +26,6 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, *steps:
         optimizer.zero_grad()
         model(data).square().mean().backward()
         optimizer.step()
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().flatten() for p in model.parameters()]).clone()
 
 
 def moments(optimizer: torch.optim.Optimizer) -> Tensor:

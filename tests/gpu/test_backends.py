@@ -26,7 +26,7 @@ from tests.gpu.backends import RunWith, start
 from tests.gpu.backends import own_ranks as own_ranks
 from tests.gpu.backends import run_with as run_with
 from tests.gpu.local_training import STEPS, TOLERANCE, train
-from tests.integrations.ddp.small_ddp import wait_for
+from tests.helpers.training import wait_for
 
 pytestmark = pytest.mark.gpu
 BACKENDS = ["nccl", "default", "cpu:gloo,cuda:nccl", "cuda:nccl,cpu:gloo", "device mesh", "gloo"]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import io
+import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -66,3 +68,11 @@ def resumes_exactly(rank: int, cls: Callable[..., Decentralized], options: dict[
         with optimizer.averaged():
             pass
     return torch.equal(train(model, optimizer, rank, range(cut, 20)), expected)
+
+
+def wait_for(path: Path) -> None:
+    """Wait until another rank has created a file."""
+    deadline = time.monotonic() + 60
+    while not path.exists():
+        assert time.monotonic() < deadline, f"{path.name} never came"
+        time.sleep(0.005)

@@ -10,9 +10,10 @@ from torch import Tensor
 
 from decent_opt.compression import Key, Layout, make_compressor
 from decent_opt.integrations.horovod import gather_compressed
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
 from tests.horovod.shared_checks import STEPS, horovod_optimizer, train
-from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import batch, net
 
 Worlds = dict[int, HorovodPool]
 BLOCKS = "random-blocks:share=0.25,block=64,unbiased=yes"

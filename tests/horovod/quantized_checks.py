@@ -11,9 +11,10 @@ from torch import Tensor, nn
 
 from decent_opt.integrations.horovod import decentralize, quantize_gradients
 from decent_opt.testing import seeded
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
 from tests.horovod.shared_checks import horovod_optimizer, train
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
+from tests.integrations.ddp.small_ddp import batch, net, sgd
 
 Worlds = dict[int, HorovodPool]
 # Relative error of the mean. A 4-bit Lloyd-Max quantizer has 0.1, and a gradient is quantized at most twice.

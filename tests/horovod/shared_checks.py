@@ -12,8 +12,9 @@ from torch import Tensor, nn
 from decent_opt.compression import Key, Layout, make_compressor
 from decent_opt.compression.blocks import EvenBlocks, draw
 from decent_opt.integrations.horovod import SharedCompression
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
-from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import batch, net
 
 Worlds = dict[int, HorovodPool]
 STEPS = 6

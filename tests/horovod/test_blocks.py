@@ -9,7 +9,8 @@ pytest.importorskip("horovod.torch", reason="Horovod is not installed; run `make
 import torch
 
 from decent_opt.integrations.horovod import decentralize
-from tests.integrations.ddp.small_ddp import batch, flat, net, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, train
 from tests.reference.blocks import assert_matches, simulate
 
 

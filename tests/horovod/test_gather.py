@@ -19,9 +19,10 @@ from decent_opt.compression import Key
 from decent_opt.compression.blocks import EvenBlocks, draw
 from decent_opt.errors import Disagreement
 from decent_opt.integrations.horovod import GatheredCompression, gather_compressed
+from tests.helpers.training import flat
 from tests.horovod.gather_checks import BLOCKS, Worlds, check_matches_simulation, gathered, simulated, trained
 from tests.horovod.shared_checks import STEPS, Words, train
-from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import batch, net
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 

@@ -22,9 +22,10 @@ from decent_opt.integrations.horovod import HorovodTransport, decentralize
 from decent_opt.local_steps.state.period_fit import Fit, fit_in_force
 from decent_opt.testing import run_ranks
 from tests.helpers.ports import reserve_port
+from tests.helpers.training import flat
 from tests.horovod.gossip_checks import Worlds, check_cpd_matches_reference, check_pd_matches_reference
 from tests.horovod.shared_checks import Words
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
+from tests.integrations.ddp.small_ddp import batch, net, sgd, train
 from tests.reference import compressed_runs, gossip_runs
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.

@@ -32,10 +32,11 @@ from decent_opt.monitoring import activity, report
 from decent_opt.monitoring.process import process
 from tests.helpers.reports import fresh_reports
 from tests.helpers.slow_link import link
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import TOLERANCE, Worlds, backward, common, error_of
 from tests.horovod.shared_checks import horovod_optimizer, shared, train
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
+from tests.integrations.ddp.small_ddp import batch, net, sgd
 from tests.recipes.launching import run
 
 SCRIPT = """

@@ -17,8 +17,9 @@ from decent_opt import ConfigError
 from decent_opt.checkpoint import mixture
 from decent_opt.integrations.horovod import CPDSGDMCompression, PDSGDMCompression, SparseCompression, decentralize
 from tests.docs.examples import examples_of, outcome_of, printed_losses, support_table
+from tests.helpers.training import flat
 from tests.horovod.quantized_checks import backward
-from tests.integrations.ddp.small_ddp import flat, net, sgd
+from tests.integrations.ddp.small_ddp import net, sgd
 from tests.recipes.launching import run
 
 EXAMPLES = {method: example.with_fixed_period() for method, example in examples_of("horovod").items()}

@@ -21,6 +21,7 @@ from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.integrations.horovod import quantize_gradients
 from decent_opt.testing import seeded
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
 from tests.horovod.quantized_checks import (
     TOLERANCE,
@@ -38,7 +39,7 @@ from tests.horovod.quantized_checks import (
     trained,
 )
 from tests.horovod.shared_checks import horovod_optimizer, train
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
+from tests.integrations.ddp.small_ddp import batch, net, sgd
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 

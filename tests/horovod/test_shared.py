@@ -20,6 +20,7 @@ from decent_opt.compression import Layout
 from decent_opt.compression.blocks import EvenBlocks
 from decent_opt.errors import Disagreement
 from decent_opt.integrations.horovod import SharedCompression
+from tests.helpers.training import flat
 from tests.horovod.pool import HorovodPool
 from tests.horovod.shared_checks import (
     BLOCKS,
@@ -34,7 +35,7 @@ from tests.horovod.shared_checks import (
     shared,
     train,
 )
-from tests.integrations.ddp.small_ddp import batch, flat, net
+from tests.integrations.ddp.small_ddp import batch, net
 
 pytestmark = pytest.mark.long  # test_smoke.py runs one case of each method.
 

@@ -17,7 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError, DecentConfig, Disagreement, checkpoint, decentralize
 from decent_opt.sparsification import allreduce as blocks
 from decent_opt.testing import run_ranks
-from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import BUCKET, batch, net, train
 from tests.reference.blocks import assert_matches, in_halves, simulate
 
 STEPS = 6

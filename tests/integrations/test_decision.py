@@ -23,20 +23,12 @@ from decent_opt.errors import ConfigError, Unsupported
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp.adapter import FSDP2Adapter
 from decent_opt.integrations._internal.hugging_face import checks
-from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import launched, play, sent_messages
 from tests.integrations.engines import Ddp, Model, flat, launcher, with_sgd
 from tests.integrations.hugging_face.environment import launched as accelerate_environment
 from tests.integrations.measured_runs import RESUMES, STEPS, comparing, network
 
 ENGINES = ["DDP", "FSDP1", "FSDP2"]
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 @cache

@@ -23,7 +23,8 @@ from decent_opt import ConfigError, DecentError, Decentralized, checkpoint
 from decent_opt.integrations import fsdp
 from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import run_ranks
-from tests.integrations.ddp.small_ddp import batch, flat, net, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, train
 from tests.integrations.fsdp import small_fsdp
 from tests.optim.small_model import assert_identical
 

@@ -13,7 +13,6 @@ import transformers
 from decent_opt.communication import DistributedTransport
 from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.monitoring.process import process
-from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import TRAINING, launched, play, sent_messages
 from tests.integrations.engines import Ddp, Fsdp1, Fsdp2, Megatron, Model, Zero, launcher, with_sgd
 from tests.integrations.hugging_face.environment import launched as accelerate_environment
@@ -24,13 +23,6 @@ def is_of_local_steps(module):
     """Their stored state does not count, because the default method must recognize it in a checkpoint."""
     is_state = f"{module}.".startswith("decent_opt.local_steps.state.")
     return module.startswith(("decent_opt.local_steps.", "decent_opt.optim")) and not is_state
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 @contextmanager

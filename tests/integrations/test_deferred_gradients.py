@@ -24,13 +24,6 @@ STEPS = 3
 ENGINES = ["fsdp2", "hsdp", "fsdp1", "fsdp1 hybrid"]
 
 
-@pytest.fixture(scope="module")
-def pool():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=200, patience=5) as pool:
-        yield pool
-
-
 class Model(nn.Sequential):
     """Its shards need padding, and some ranks have none of the head's."""
 
@@ -106,8 +99,8 @@ def compare_links(rank, engine, max_bytes=2**25, **settings):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_all_units_share_one_transfer_and_are_divided_and_cast_as_by_fsdp(pool, engine):
-    assert pool.run(partial(compare_links, reduce_dtype=torch.float16), 4, (engine,)) == [1] * 4
+def test_all_units_share_one_transfer_and_are_divided_and_cast_as_by_fsdp(own_ranks, engine):
+    assert own_ranks.run(partial(compare_links, reduce_dtype=torch.float16), 4, (engine,)) == [1] * 4
 
 
 @pytest.mark.parametrize("engine", [pytest.param(engine, marks=pytest.mark.long) for engine in ENGINES])
@@ -121,8 +114,8 @@ def test_all_units_share_one_transfer_and_are_divided_and_cast_as_by_fsdp(pool, 
     ],
     ids=str,
 )
-def test_results_that_arrive_during_the_pass_change_no_bit(pool, engine, settings):
-    assert min(pool.run(partial(compare_links, **settings), 4, (engine, 512))) > 1
+def test_results_that_arrive_during_the_pass_change_no_bit(own_ranks, engine, settings):
+    assert min(own_ranks.run(partial(compare_links, **settings), 4, (engine, 512))) > 1
 
 
 def compare_spreads(rank):
@@ -131,17 +124,17 @@ def compare_spreads(rank):
         return compare_links(rank, "fsdp2", 512, algorithm="sparse", tau=0.25, host_size=1)
 
 
-def test_sparse_spreads_the_slices_of_all_senders_together(pool):
-    assert min(pool.run(compare_spreads, 4)) > 1
+def test_sparse_spreads_the_slices_of_all_senders_together(own_ranks):
+    assert min(own_ranks.run(compare_spreads, 4)) > 1
 
 
-def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(pool):
-    assert pool.run(partial(compare_links, algorithm="sparse", tau=0.5), 4, ("hsdp",)) == [2] * 4  # one per factor
+def test_ranks_without_a_shard_of_the_head_join_the_vote_of_sparse(own_ranks):
+    assert own_ranks.run(partial(compare_links, algorithm="sparse", tau=0.5), 4, ("hsdp",)) == [2] * 4  # one per factor
 
 
 @pytest.mark.parametrize("engine", ["fsdp2", "fsdp1"])
-def test_a_unit_may_be_reduced_twice_in_a_pass(pool, engine):
-    assert min(pool.run(partial(compare_links, repeats=2), 4, (engine,))) > 0
+def test_a_unit_may_be_reduced_twice_in_a_pass(own_ranks, engine):
+    assert min(own_ranks.run(partial(compare_links, repeats=2), 4, (engine,))) > 0
 
 
 def backward_hook(first_step, ranks, step, model, read):
@@ -156,12 +149,12 @@ def late_parameter_hook_on_one_rank(step, model, read):
 
 @pytest.mark.parametrize("engine", ENGINES[:3])
 @pytest.mark.parametrize(("first_step", "ranks"), [(0, [1]), (2, range(4))], ids=["one rank early", "all ranks late"])
-def test_a_backward_hook_sees_complete_gradients(pool, engine, first_step, ranks):
-    pool.run(partial(compare_links, observe=partial(backward_hook, first_step, ranks)), 4, (engine,))
+def test_a_backward_hook_sees_complete_gradients(own_ranks, engine, first_step, ranks):
+    own_ranks.run(partial(compare_links, observe=partial(backward_hook, first_step, ranks)), 4, (engine,))
 
 
-def test_a_parameter_hook_on_one_rank_sees_complete_gradients(pool):
-    pool.run(partial(compare_links, observe=late_parameter_hook_on_one_rank), 4, ("fsdp2",))
+def test_a_parameter_hook_on_one_rank_sees_complete_gradients(own_ranks):
+    own_ranks.run(partial(compare_links, observe=late_parameter_hook_on_one_rank), 4, ("fsdp2",))
 
 
 KEEP = {
@@ -205,12 +198,12 @@ def compare_kept_gradients(rank, engine):
 
 
 @pytest.mark.parametrize("engine", ENGINES[:3])
-def test_a_kept_gradient_is_complete_and_others_still_share_a_transfer(pool, engine):
-    assert pool.run(compare_kept_gradients, 4, (engine,)) == [1] * 4
+def test_a_kept_gradient_is_complete_and_others_still_share_a_transfer(own_ranks, engine):
+    assert own_ranks.run(compare_kept_gradients, 4, (engine,)) == [1] * 4
 
 
-def test_one_micro_batch_allows_any_access(pool):
-    pool.run(partial(compare_links, observe=partial(backward_hook, 2, [1]), micro_batches=1), 4, ("hsdp",))
+def test_one_micro_batch_allows_any_access(own_ranks):
+    own_ranks.run(partial(compare_links, observe=partial(backward_hook, 2, [1]), micro_batches=1), 4, ("hsdp",))
 
 
 def failed_pass(step, model, read):
@@ -226,8 +219,8 @@ def failed_pass(step, model, read):
 
 @pytest.mark.skipif(not hasattr(fsdp.FSDPModule, "reset_iter_state"), reason="this torch cannot recover")
 @pytest.mark.parametrize("engine", ["fsdp2", "hsdp"])
-def test_units_share_their_transfer_again_after_a_failed_pass(pool, engine):
-    assert pool.run(partial(compare_links, observe=failed_pass), 4, (engine,)) == [1] * 4
+def test_units_share_their_transfer_again_after_a_failed_pass(own_ranks, engine):
+    assert own_ranks.run(partial(compare_links, observe=failed_pass), 4, (engine,)) == [1] * 4
 
 
 def announced_comparison(rank):
@@ -240,8 +233,8 @@ def announced_comparison(rank):
     return output.getvalue()
 
 
-def test_hsdp_is_compared_only_after_its_transfers_are_combined(pool):
-    assert "steps 29 to 35" in pool.run(announced_comparison, 4)[0]
+def test_hsdp_is_compared_only_after_its_transfers_are_combined(own_ranks):
+    assert "steps 29 to 35" in own_ranks.run(announced_comparison, 4)[0]
 
 
 def late_access_on_one_host(rank, engine):

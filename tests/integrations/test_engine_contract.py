@@ -15,19 +15,11 @@ from decent_opt import ConfigError
 from decent_opt.collectives.memory import pools
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.monitoring import report
-from decent_opt.testing import RankPool
 from tests.helpers.reports import messages
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
 from tests.integrations.engines import DRIVERS, LR, Megatron, Toy, Zero, launcher
 from tests.launcher.commands import RUN_LINE
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 @pytest.fixture(scope="module", params=DRIVERS, ids=repr)

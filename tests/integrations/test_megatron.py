@@ -10,7 +10,6 @@ import torch
 
 from decent_opt.errors import Disagreement
 from decent_opt.exchange.attachment import attachment_of
-from decent_opt.testing import RankPool
 from tests.helpers.long_link import link
 from tests.integrations.engines import LR, Megatron, launcher, own_part
 
@@ -53,14 +52,8 @@ def with_and_without(rank):
     torch.testing.assert_close(train_with_offloading(rank, True), train_with_offloading(rank, False))
 
 
-@pytest.fixture(scope="module")
-def pool():
-    with RankPool(timeout=200, patience=5) as pool:  # Reverting the launcher's patches would affect other tests.
-        yield pool
-
-
-def test_buckets_may_get_new_tensors_between_steps(pool):
-    pool.run(with_and_without, 2)
+def test_buckets_may_get_new_tensors_between_steps(own_ranks):
+    own_ranks.run(with_and_without, 2)
 
 
 class Layers:
@@ -101,9 +94,9 @@ def count_waits(rank, layers, overlaps):
 
 
 @pytest.mark.parametrize("overlaps", [False, True])
-def test_the_waits_for_weights_do_not_grow_with_the_buckets(pool, overlaps):
+def test_the_waits_for_weights_do_not_grow_with_the_buckets(own_ranks, overlaps):
     for layers in (1, 9):
-        assert pool.run(count_waits, 2, (layers, overlaps)) == [(4, 2)] * 2
+        assert own_ranks.run(count_waits, 2, (layers, overlaps)) == [(4, 2)] * 2
 
 
 def step_between_buckets(rank, overlaps, is_strict):
@@ -117,8 +110,8 @@ def step_between_buckets(rank, overlaps, is_strict):
 
 
 @pytest.mark.parametrize(("overlaps", "is_strict"), [(False, False), (True, False), (True, True)])
-def test_an_edit_between_two_buckets_arrives_or_raises(pool, overlaps, is_strict):
-    pool.run(step_between_buckets, 2, (overlaps, is_strict))
+def test_an_edit_between_two_buckets_arrives_or_raises(own_ranks, overlaps, is_strict):
+    own_ranks.run(step_between_buckets, 2, (overlaps, is_strict))
 
 
 def load_weights_in_mid_pass(rank):
@@ -136,8 +129,8 @@ def load_weights_in_mid_pass(rank):
         run.assert_weights(7)
 
 
-def test_a_forced_synchronization_after_a_partial_pass_gathers_the_new_weights(pool):
-    pool.run(load_weights_in_mid_pass, 2)
+def test_a_forced_synchronization_after_a_partial_pass_gathers_the_new_weights(own_ranks):
+    own_ranks.run(load_weights_in_mid_pass, 2)
 
 
 def discard_queued_gradients(rank):
@@ -153,5 +146,5 @@ def discard_queued_gradients(rank):
         assert not run.gradients().any()
 
 
-def test_discarded_gradients_do_not_arrive_later_on_a_long_link(pool):
-    pool.run(discard_queued_gradients, 2)
+def test_discarded_gradients_do_not_arrive_later_on_a_long_link(own_ranks):
+    own_ranks.run(discard_queued_gradients, 2)

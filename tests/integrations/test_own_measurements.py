@@ -18,7 +18,6 @@ from decent_opt.config.method import resolve_method
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.launcher import comparison, decision
 from decent_opt.monitoring.measurement import Measurement
-from decent_opt.testing import RankPool
 from tests.helpers.combinations import each_once, quick
 from tests.integrations import engine_scripts as scripts
 from tests.integrations.engine_scripts import TRAINING, launched, plain, play, sent_messages
@@ -45,13 +44,6 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 ENGINES = [driver for driver in DRIVERS if not isinstance(driver, Toy)]
 # The contract checks pausing and counting in every engine. These differ in where an exchange ends.
 CASES = quick([one for one in ENGINES if repr(one) in ("Ddp", "CountingFsdp1", "Zero-stage:2", "Megatron")], ENGINES)
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 def timed_step(run, clock, script="l ", batch=0, plain_seconds=3.0):

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.testing import RankPool, run_ranks, seeded
+from tests.helpers.training import flat
 
 STEPS = 6
 
@@ -25,10 +26,6 @@ def batch(replica: int, step: int) -> Tensor:
 
 def loss_of(output: Tensor, x: Tensor) -> Tensor:
     return (output - x.sum(1, keepdim=True)).square().mean()
-
-
-def flat(module: nn.Module) -> Tensor:
-    return torch.cat([p.detach().flatten() for p in module.parameters()]).clone()
 
 
 def train_stage(rank: int) -> list[Tensor]:

@@ -22,7 +22,8 @@ from decent_opt import (
 from decent_opt.config.method_rules import GRADIENT_METHODS, foreign_options
 from decent_opt.config.presets import PRESETS
 from decent_opt.integrations._internal.fallback import is_default_method
-from tests.integrations.ddp.small_ddp import batch, flat, net, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, train
 from tests.integrations.fsdp import small_fsdp
 from tests.integrations.hugging_face.environment import launched, on_hosts
 

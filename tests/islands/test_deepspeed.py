@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from pathlib import Path
 from typing import Any
 
@@ -13,8 +12,15 @@ from torch import nn
 from decent_opt import ConfigError
 from decent_opt.integrations.deepspeed import initialize
 from decent_opt.islands import hand_over, shard
-from decent_opt.testing import RankPool, seeded
-from tests.islands.training import DECAY, PD, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from decent_opt.testing import RankPool
+from tests.islands.training import (
+    DECAY,
+    PD,
+    TIMEOUT,
+    check_two_ranks_join,
+    flat,
+    network,
+)
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
@@ -28,8 +34,7 @@ SETTINGS = {
 
 
 def train(rank: int, address: str, last: str) -> dict[str, Any]:
-    with seeded(5):
-        model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
+    model = network(5)
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     engine, optimizer, _, _ = initialize(model=model, optimizer=base, config=SETTINGS, meet=address)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 20, DECAY)
@@ -53,25 +58,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
 
 
 def test_deepspeed_ranks_form_one_island(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
-    address, last = free_address(), tmp_path / "last"
-    worker = Worker(address, 0, PD)
-    worker.evaluates = True
-
-    def stop() -> None:
-        wait_until(lambda: members(worker) == 2, [worker])
-        stop_soon([worker], last)
-
-    wait_until(lambda: worker.steps > 10, [worker])
-    stopping = threading.Thread(target=stop, daemon=True)
-    stopping.start()
-    one, other = deepspeed_ranks.run(train, 2, (address, str(last)))
-    stopping.join(5)
-    worker.join(60)
-    assert worker.failure is None
-    assert one.pop("shard") == (2, 4) and other.pop("shard") == (3, 4)
-    assert one == other
-    assert one["began"] > 10 and one["steps"] == one["epoch"] == worker.last_step
-    assert one["after"] == one["average"] == flat(worker.model.parameters())
+    check_two_ranks_join(deepspeed_ranks, train, PD, tmp_path / "last")
 
 
 REFUSED: list[tuple[dict[str, Any], dict[str, Any], str]] = [

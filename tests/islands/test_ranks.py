@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -17,13 +16,23 @@ from torch.nn.parallel import DistributedDataParallel
 from decent_opt import ConfigError
 from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
-from decent_opt.testing import RankFailed, RankPool, seeded
-from tests.islands.training import DECAY, PD, TIMEOUT, Worker, flat, free_address, members, stop_soon, wait_until
+from decent_opt.testing import RankFailed, RankPool
+from tests.islands.training import (
+    DECAY,
+    PD,
+    TIMEOUT,
+    Worker,
+    check_two_ranks_join,
+    flat,
+    free_address,
+    members,
+    network,
+    wait_until,
+)
 
 
 def train(rank: int, address: str, last: str) -> dict[str, Any]:
-    with seeded(5):
-        model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
+    model = network(5)
     ddp = DistributedDataParallel(model)
     base = torch.optim.AdamW(model.parameters(), lr=1e-2)
     optimizer = decentralize(ddp, base, meet=address, algorithm="pd", timeout=TIMEOUT, period=2, averaged_moment=True)
@@ -51,27 +60,7 @@ def train(rank: int, address: str, last: str) -> dict[str, Any]:
 
 
 def test_the_ranks_of_an_island_stay_equal(ranks: RankPool, tmp_path: Path) -> None:
-    address, last = free_address(), tmp_path / "last"
-    worker = Worker(address, 0, {**PD, "averaged_moment": True})
-    worker.evaluates = True
-
-    def stop() -> None:
-        wait_until(lambda: members(worker) == 2, [worker])
-        steps = worker.optimizer.decent_step
-        wait_until(lambda: worker.optimizer.decent_step > steps + 20, [worker])
-        stop_soon([worker], last)
-
-    wait_until(lambda: worker.steps > 10, [worker])
-    stopping = threading.Thread(target=stop, daemon=True)
-    stopping.start()
-    one, other = ranks.run(train, 2, (address, str(last)))
-    stopping.join(5)
-    worker.join(60)
-    assert worker.failure is None
-    assert one.pop("shard") == (2, 4) and other.pop("shard") == (3, 4)
-    assert one == other
-    assert one["began"] > 10 and one["steps"] == one["epoch"] == worker.last_step
-    assert one["after"] == one["average"] == flat(worker.model.parameters())
+    check_two_ranks_join(ranks, train, {**PD, "averaged_moment": True}, tmp_path / "last")
 
 
 def refused(rank: int, address: str) -> str:

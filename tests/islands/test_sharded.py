@@ -16,7 +16,7 @@ from torch.distributed.fsdp import fully_shard
 from decent_opt import ConfigError
 from decent_opt.integrations import fsdp
 from decent_opt.islands import hand_over, shard
-from decent_opt.testing import RankPool, seeded
+from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.islands.sharded import OPTIONS, flat
 from tests.islands.training import (
@@ -28,6 +28,7 @@ from tests.islands.training import (
     free_address,
     island_of,
     members,
+    network,
     stop_soon,
     wait_until,
 )
@@ -35,8 +36,7 @@ from tests.islands.training import (
 
 def sharded() -> nn.Module:
     """17 features: the shards differ in size, and one of the last bias is empty."""
-    with seeded(5):
-        model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
+    model = network(5)
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     fully_shard(model[0], mesh=mesh)
     return fully_shard(model, mesh=mesh)

@@ -16,7 +16,7 @@ from decent_opt.integrations.ddp import decentralize
 from decent_opt.islands import hand_over, shard
 from decent_opt.islands.island import Island
 from decent_opt.optim import Decentralized
-from decent_opt.testing import seeded
+from decent_opt.testing import RankPool, seeded
 from tests.helpers.ports import reserve_port
 from tests.islands.cluster_worker import say
 
@@ -35,6 +35,11 @@ ONEBIT = {"algorithm": "onebit"}
 
 def free_address() -> str:
     return f"127.0.0.1:{reserve_port()}"
+
+
+def network(seed: int) -> nn.Sequential:
+    with seeded(seed):
+        return nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
 
 
 class Worker(threading.Thread):
@@ -58,8 +63,7 @@ class Worker(threading.Thread):
             self.failure = error
 
     def train(self) -> None:
-        with seeded(self.seed):
-            self.model = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.Linear(16, 1))
+        self.model = network(self.seed)
         options = {"timeout": TIMEOUT, **self.options}
         if options.pop("local", False):
             own = LocalAdamW(self.model.parameters(), lr=1e-2, model=self.model, **options)
@@ -124,6 +128,34 @@ def stop_soon(workers: list[Worker], file: Path | None = None) -> None:
             worker.last_step = last
         if file is not None:
             say(file, last)
+
+
+def check_two_ranks_join(pool: RankPool, train: Callable[..., Any], options: dict[str, Any], last: Path) -> None:
+    """Let an island of two ranks join a worker's run, and check that all three end with the same model.
+
+    `train(rank, address, last)` trains until the step in that file, and returns what the ranks must have in common.
+    """
+    address = free_address()
+    worker = Worker(address, 0, options)
+    worker.evaluates = True
+
+    def stop() -> None:
+        wait_until(lambda: members(worker) == 2, [worker])
+        steps = worker.optimizer.decent_step
+        wait_until(lambda: worker.optimizer.decent_step > steps + 20, [worker])
+        stop_soon([worker], last)
+
+    wait_until(lambda: worker.steps > 10, [worker])
+    stopping = threading.Thread(target=stop, daemon=True)
+    stopping.start()
+    one, other = pool.run(train, 2, (address, str(last)))
+    stopping.join(5)
+    worker.join(60)
+    assert worker.failure is None
+    assert one.pop("shard") == (2, 4) and other.pop("shard") == (3, 4)
+    assert one == other
+    assert one["began"] > 10 and one["steps"] == one["epoch"] == worker.last_step
+    assert one["after"] == one["average"] == flat(worker.model.parameters())
 
 
 def end(workers: list[Worker]) -> None:

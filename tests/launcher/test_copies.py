@@ -8,15 +8,7 @@ from torch.distributed import fsdp
 from torch.distributed.device_mesh import DeviceMesh
 
 from decent_opt.errors import ConfigError
-from decent_opt.testing import RankPool
 from tests.integrations.engines import launcher
-
-
-@pytest.fixture(scope="module")
-def pool():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100, patience=5) as pool:
-        yield pool
 
 
 class Split(nn.Module):
@@ -71,8 +63,8 @@ def train(rank, engine, error, is_coupled=True, synchronizes=False):
 
 
 @pytest.mark.parametrize("engine", ["DDP", "FSDP2", "FSDP1"])
-def test_copies_that_drift_raise_on_all_ranks(pool, engine):
-    for message in pool.run(train, 4, (engine, 2**-9)):
+def test_copies_that_drift_raise_on_all_ranks(own_ranks, engine):
+    for message in own_ranks.run(train, 4, (engine, 2**-9)):
         assert "embed" in message and "drift apart" in message
 
 
@@ -81,5 +73,5 @@ def test_copies_that_drift_raise_on_all_ranks(pool, engine):
     [(0, True, False), (2**-9, True, True), (0, False, False)],
     ids=["equal gradients", "synchronized gradients", "separate models with one pretrained layer"],
 )
-def test_other_jobs_continue(pool, settings):
-    assert pool.run(train, 4, ("DDP", *settings)) == [None] * 4
+def test_other_jobs_continue(own_ranks, settings):
+    assert own_ranks.run(train, 4, ("DDP", *settings)) == [None] * 4

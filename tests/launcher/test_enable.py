@@ -30,7 +30,8 @@ from decent_opt.launcher.install import is_installed
 from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.testing import RankPool
 from tests.helpers.ports import reserve_port
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd, train
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, sgd, train
 from tests.launcher.commands import RUN_LINE
 from tests.recipes.launching import run
 

@@ -8,7 +8,6 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from contextlib import ExitStack, redirect_stderr
 from pathlib import Path
 from textwrap import dedent
@@ -36,13 +35,6 @@ ERROR = re.compile(
     r"call (?P<average>\S+) on all ranks.*\n(?P<setup>(?:    .*\n){2})"
 )
 pytestmark = pytest.mark.timeout(300)
-
-
-@pytest.fixture(scope="module")
-def own_ranks() -> Iterator[RankPool]:
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=200, patience=5) as pool:
-        yield pool
 
 
 def run_script(rank: int, folder: Path, kind: str, method: str, source: str, hosts: int) -> tuple[str, Any]:

@@ -7,7 +7,6 @@ import io
 import os
 import runpy
 import sys
-from collections.abc import Iterator
 from contextlib import ExitStack, redirect_stderr
 from pathlib import Path
 from unittest import mock
@@ -29,13 +28,6 @@ from tests.integrations.hugging_face.environment import launched
 SCRIPT = str(Path(__file__).parent / "scripts" / "uncompressed.py")
 MISSING = "decent-opt needs torch._removed for"
 pytestmark = pytest.mark.timeout(300)
-
-
-@pytest.fixture(scope="module")
-def own_ranks() -> Iterator[RankPool]:
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=200, patience=5) as pool:
-        yield pool
 
 
 def run_job(rank: int, folder: Path, job: str, command: str | None) -> tuple[list[torch.Tensor] | None, list[str]]:

@@ -11,7 +11,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt import decentralize
 from decent_opt.testing import run_ranks
-from tests.integrations.ddp.small_ddp import batch, flat, net, sgd
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import batch, net, sgd
 from tests.integrations.hugging_face.environment import on_hosts
 
 STEPS = 20

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -21,13 +20,6 @@ from tests.recipes.toys import as_flags, check_language_model, saved, start, wri
 TOY = {"layers": 1, "width": 32, "context": 16, "steps": 40, "period": 4, "eval_every": 20, "eval_tokens": 2048}
 
 
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind, whose threads would slow down all later tests."""
-    with RankPool(timeout=100) as pool:
-        yield pool
-
-
 @pytest.fixture
 def file(tmp_path: Path) -> str:
     return write_text(tmp_path)
@@ -38,10 +30,10 @@ def run(rank: int, settings: Settings, cache: Path) -> Run:
 
 
 @pytest.mark.parametrize("method", quick(["pd"], ["pd", "cpd-paper", "hsdp"]))
-def test_learns_and_saves_average(ranks: RankPool, tmp_path: Path, file: str, method: str) -> None:
+def test_learns_and_saves_average(own_ranks: RankPool, tmp_path: Path, file: str, method: str) -> None:
     corpus = load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", output=str(tmp_path / "out"), **TOY)
-    results = ranks.run(run, 4, (settings, tmp_path / "cache"))
+    results = own_ranks.run(run, 4, (settings, tmp_path / "cache"))
     assert len({found.loss for found in results}) == 1
     found = results[0]
     windows = corpus.validation_windows(TOY["context"], TOY["eval_tokens"])
@@ -63,11 +55,11 @@ def test_copied_recipe_runs_with_its_launch_flags(tmp_path: Path, file: str) -> 
     check_language_model(tmp_path / "runs" / "fsdp", numbers["loss"], corpus, windows)
 
 
-def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) -> None:
+def test_continues_from_saved_model(own_ranks: RankPool, tmp_path: Path, file: str) -> None:
     first = write_language_model(tmp_path / "first", file, tmp_path / "cache")
     flags = as_flags({**TOY, "steps": 2, "lr": 0.0})
     more = ["--algorithm=pd", "--device=cpu", "--model", first, "--data", file, "--output", str(tmp_path / "second")]
-    ranks.run(start, 2, ("fsdp_lm", [*flags, *more]))
+    own_ranks.run(start, 2, ("fsdp_lm", [*flags, *more]))
     before, after = (AutoModelForCausalLM.from_pretrained(tmp_path / name) for name in ("first", "second"))
     assert all(torch.equal(a, b) for a, b in zip(before.parameters(), after.parameters(), strict=True))
     assert saved(tmp_path / "second")["loss"] == pytest.approx(saved(tmp_path / "second")["curve"][0][1], rel=0.05)
@@ -75,10 +67,10 @@ def test_continues_from_saved_model(ranks: RankPool, tmp_path: Path, file: str) 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("method", "name"), [("onebit", "CPD sign, auto, p=1"), (None, "4-bit all-reduce")])
-def test_methods_by_name(ranks: RankPool, tmp_path: Path, file: str, method: str, name: str) -> None:
+def test_methods_by_name(own_ranks: RankPool, tmp_path: Path, file: str, method: str, name: str) -> None:
     load_corpus([file], 300, cache=tmp_path / "cache")
     settings = Settings(method=method, data=(file,), device="cpu", **{**TOY, "period": None, "steps": 12})
-    found = ranks.run(run, 4, (settings, tmp_path / "cache"))[0]
+    found = own_ranks.run(run, 4, (settings, tmp_path / "cache"))[0]
     assert found.name == name
     assert found.loss < found.curve[0][1]
     assert found.all_reduce_ratio > 4
@@ -92,5 +84,5 @@ def refused(rank: int) -> str:
     return "accepted"
 
 
-def test_hosts_have_to_divide_the_ranks(ranks: RankPool) -> None:
-    assert ranks.run(refused, 2, ()) == ["--per-host must divide the number of ranks, 2, got 3."] * 2
+def test_hosts_have_to_divide_the_ranks(own_ranks: RankPool) -> None:
+    assert own_ranks.run(refused, 2, ()) == ["--per-host must divide the number of ranks, 2, got 3."] * 2

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import runpy
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,13 +22,6 @@ from tests.recipes.toys import pairs, write_chat_model, write_lines
 trl = pytest.importorskip("trl", reason="trl is not installed")
 
 ROWS = [{"prompt": english, "chosen": french, "rejected": "user"} for english, french in pairs(9, 1)]
-
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """The patches must not reach the ranks of other modules."""
-    with RankPool(timeout=100) as pool:
-        yield pool
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +62,7 @@ def run_copied_recipe(rank: int, hosts: str, folder: Path, flags: list[str]) -> 
     ],
 )
 def test_dpo_precomputes_on_separate_and_replaced_disks(
-    ranks: RankPool, model: str, tmp_path: Path, method: str, launches: list[str]
+    own_ranks: RankPool, model: str, tmp_path: Path, method: str, launches: list[str]
 ) -> None:
     given = {"data": write_lines(tmp_path / "a.jsonl", ROWS), "test": write_lines(tmp_path / "b.jsonl", ROWS[4:])}
     given |= {"model": model, "decent_opt": method, "precompute_ref_log_probs": True, "use_cpu": True, "bf16": False}
@@ -78,7 +70,7 @@ def test_dpo_precomputes_on_separate_and_replaced_disks(
     output = tmp_path / "out"
     flags = [f"--{name}={value}" for name, value in (given | {"output_dir": output}).items()]
     for hosts in launches:
-        has_computed = ranks.run(run_copied_recipe, len(hosts), (hosts, tmp_path, flags))
+        has_computed = own_ranks.run(run_copied_recipe, len(hosts), (hosts, tmp_path, flags))
         assert set(has_computed) == {hosts == launches[0]}
         for name in ("train_loss", "eval_loss"):  # The model equals its reference, up to float32 rounding.
             assert last_log(output, name) == pytest.approx(math.log(2), abs=1e-5)
@@ -96,8 +88,8 @@ def precomputed(rank: int, kind: str, model: str, folder: Path) -> dict[str, Any
 
 
 @pytest.mark.parametrize("kind", ["KTO", pytest.param("DPO", marks=pytest.mark.long)])
-def test_own_script_precomputes_a_dataset_in_memory(ranks: RankPool, model: str, tmp_path: Path, kind: str) -> None:
-    first, second = ranks.run(precomputed, 2, (kind, model, tmp_path))  # Each process has its own temporary cache.
+def test_own_script_precomputes_a_dataset_in_memory(own_ranks: RankPool, model: str, tmp_path: Path, kind: str) -> None:
+    first, second = own_ranks.run(precomputed, 2, (kind, model, tmp_path))  # Each process has its own temporary cache.
     assert first and first == second
 
 
@@ -118,6 +110,6 @@ def cache_files_by_shard(rank: int, model: str, folder: Path) -> list[str]:
     return files
 
 
-def test_another_zero3_model_does_not_reuse_the_cache(ranks: RankPool, model: str, tmp_path: Path) -> None:
-    for first, other, again in ranks.run(cache_files_by_shard, 2, (model, tmp_path)):
+def test_another_zero3_model_does_not_reuse_the_cache(own_ranks: RankPool, model: str, tmp_path: Path) -> None:
+    for first, other, again in own_ranks.run(cache_files_by_shard, 2, (model, tmp_path)):
         assert first == again != other

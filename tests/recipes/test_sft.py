@@ -6,7 +6,6 @@ import importlib
 import json
 import shutil
 import signal
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -37,13 +36,6 @@ SHAREGPT = [
 
 
 @pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """The recipe calls `enable`, whose patches must not reach the ranks of other modules."""
-    with RankPool(timeout=100) as pool:
-        yield pool
-
-
-@pytest.fixture(scope="module")
 def model(tmp_path_factory: pytest.TempPathFactory) -> str:
     return write_chat_model(tmp_path_factory.mktemp("model"))
 
@@ -68,16 +60,16 @@ def answers(folder: Path, questions: list[str], tokens: int = 4) -> list[str]:
     return [result[0]["generated_text"][-1]["content"].strip() for result in results]
 
 
-def test_full_fine_tuning(ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_full_fine_tuning(own_ranks: RankPool, model: str, tmp_path: Path) -> None:
     given = flags(model, tmp_path, SHAREGPT, decent_opt=HERE / "configs" / "sft_ddp.yaml")
-    printed = ranks.run(on_a_host, 2, ("ab", tmp_path, given))
+    printed = own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))
     assert "Training on 64 chats. The loss covers all messages" in printed[0]
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
     assert 6 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 32 bits against 4 bits and the scales
 
 
-def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Path) -> None:
-    printed = ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, lora=16)))
+def test_lora_uses_the_default_method(own_ranks: RankPool, model: str, tmp_path: Path) -> None:
+    printed = own_ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, lora=16)))
     assert "The loss covers the completions" in printed[0]
     assert all("lora_" in name for name in load_file(tmp_path / "out" / "adapter_model.safetensors"))
     assert answers(tmp_path / "out", list(NUMBERS)) == list(NUMBERS.values())
@@ -85,27 +77,29 @@ def test_lora_uses_the_default_method(ranks: RankPool, model: str, tmp_path: Pat
     assert 4 < last_log(tmp_path / "out", "decent/compression_ratio") < 8  # 4 bits, and the scales of short rows
 
 
-def test_auto_starts_resumes_and_leaves_a_finished_job_alone(ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_auto_starts_resumes_and_leaves_a_finished_job_alone(own_ranks: RankPool, model: str, tmp_path: Path) -> None:
     output = tmp_path / "host0"
     given = flags(model, tmp_path, output_dir=tmp_path / "hostRANK", resume_from_checkpoint="auto", max_steps=2)
-    assert "Resuming" not in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    assert "Resuming" not in own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
     given.append("--max_steps=3")
-    assert "Resuming after step 2 of 3" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    assert "Resuming after step 2 of 3" in own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
     weights = (output / "model.safetensors").read_bytes()
     shutil.rmtree(tmp_path / "host1")
-    assert "Saved the model" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    assert "Saved the model" in own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
     assert (output / "model.safetensors").read_bytes() == weights
     assert {path.name for path in output.glob("checkpoint-*")} == {"checkpoint-2", "checkpoint-3"}
 
 
 @pytest.mark.parametrize(("name", "step"), [("hostRANK", 0), ("shared", 1)])
-def test_going_back_keeps_later_checkpoints(name: str, step: int, ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_going_back_keeps_later_checkpoints(
+    name: str, step: int, own_ranks: RankPool, model: str, tmp_path: Path
+) -> None:
     given = flags(model, tmp_path, output_dir=tmp_path / name, save_steps=1, max_steps=3)
-    ranks.run(on_a_host, 2, ("ab", tmp_path, given))
+    own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))
     later = {path: path.read_bytes() for path in tmp_path.glob("*/checkpoint-[23]/*.*")}
     given += ["--max_steps=2", "--save_total_limit=1", "--learning_rate=0.1"]
     given += [f"--resume_from_checkpoint={tmp_path / name}/checkpoint-{step}"] if step else []
-    assert "Saved the model" in ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
+    assert "Saved the model" in own_ranks.run(on_a_host, 2, ("ab", tmp_path, given))[0]
     (kept,) = {path.name for path in tmp_path.glob("*/_before_*")}
     for path, content in later.items():
         assert (path.parents[1] / kept / path.parent.name / path.name).read_bytes() == content
@@ -127,10 +121,10 @@ def with_notice(rank: int, step: int, *args: Any) -> str:
 
 @pytest.mark.parametrize(("hosts", "step", "saved"), [("ab", 1, 1), ("ab", 2, 3), ("ab", 3, 3), ("a", 1, 1)])
 def test_a_notice_to_one_rank_stops_all(
-    hosts: str, step: int, saved: int, ranks: RankPool, model: str, tmp_path: Path
+    hosts: str, step: int, saved: int, own_ranks: RankPool, model: str, tmp_path: Path
 ) -> None:
     given = flags(model, tmp_path, max_steps=3)
-    assert set(ranks.run(with_notice, len(hosts), (step, hosts, tmp_path, given))) == {"143"}
+    assert set(own_ranks.run(with_notice, len(hosts), (step, hosts, tmp_path, given))) == {"143"}
     assert [path.parent.name for path in tmp_path.glob("out/**/model.safetensors")] == [f"checkpoint-{saved}"]
 
 
@@ -140,9 +134,9 @@ def dpo_on_a_host(rank: int, folder: Path, flags: list[str]) -> str:
 
 
 @pytest.mark.parametrize("lora", [0, pytest.param(8, marks=pytest.mark.long)])
-def test_dpo_learns_to_prefer_the_chosen_answer(lora: int, ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_dpo_learns_to_prefer_the_chosen_answer(lora: int, own_ranks: RankPool, model: str, tmp_path: Path) -> None:
     rows = [{"prompt": english, "chosen": french, "rejected": "user"} for english, french in pairs(32, 1)]
-    printed = ranks.run(dpo_on_a_host, 2, (tmp_path, flags(model, tmp_path, rows, lora=lora, max_steps=10)))
+    printed = own_ranks.run(dpo_on_a_host, 2, (tmp_path, flags(model, tmp_path, rows, lora=lora, max_steps=10)))
     assert "Training on 32 pairs" in printed[0]
     assert last_log(tmp_path / "out", "eval_rewards/accuracies") == 1
     assert last_log(tmp_path / "out", "decent/compression_ratio") > 4
@@ -150,13 +144,13 @@ def test_dpo_learns_to_prefer_the_chosen_answer(lora: int, ranks: RankPool, mode
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_lora_trains_a_unless_it_is_frozen(is_frozen: bool, ranks: RankPool, model: str, tmp_path: Path) -> None:
+def test_lora_trains_a_unless_it_is_frozen(is_frozen: bool, own_ranks: RankPool, model: str, tmp_path: Path) -> None:
     saved = []
     for steps in (2, 3):
         folder = tmp_path / str(steps)
         folder.mkdir()
         given = flags(model, folder, lora=4, freeze_lora_a=is_frozen, max_steps=steps)
-        ranks.run(on_a_host, 2, ("ab", folder, given))
+        own_ranks.run(on_a_host, 2, ("ab", folder, given))
         saved.append(load_file(folder / "out" / "adapter_model.safetensors"))
     for name, matrix in saved[0].items():
         assert matrix.equal(saved[1][name]) == (is_frozen and "lora_A" in name), name
@@ -245,14 +239,14 @@ def test_a_run_with_local_steps_resumes_with_its_method(layout: str, model: str,
     ],
 )
 def test_all_ranks_stop_with_the_cause(
-    changes: dict[str, Any], message: str, ranks: RankPool, model: str, tmp_path: Path
+    changes: dict[str, Any], message: str, own_ranks: RankPool, model: str, tmp_path: Path
 ) -> None:
     files = {"bad-0": ALPACA, "bad-1": [*ALPACA, {"instruction": "one"}], "short-0": ALPACA, "short-1": ALPACA[:8]}
     for name, rows in files.items():
         write_lines(tmp_path / f"{name}.jsonl", rows)
     if "data" in changes:
         changes = {"data": tmp_path / changes["data"]}
-    for answer in ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, **changes))):
+    for answer in own_ranks.run(on_a_host, 2, ("ab", tmp_path, flags(model, tmp_path, **changes))):
         assert answer.startswith("sft: "), answer
         assert message in answer
 
@@ -278,23 +272,23 @@ def with_sources(rank: int, command: str, variable: str, *args: Any) -> list[str
     ],
 )
 def test_a_conflict_is_reported_once_and_in_the_users_words(
-    command: str, variable: str, changes: Any, warning: str, ranks: RankPool, model: str, tmp_path: Path
+    command: str, variable: str, changes: Any, warning: str, own_ranks: RankPool, model: str, tmp_path: Path
 ) -> None:
     (job := tmp_path / "job.yaml").write_text("decent_opt: {algorithm: onebit}", "utf-8")
     given = flags(model, tmp_path, config=job, max_steps=1, **changes)
-    (warnings,) = ranks.run(with_sources, 1, (command, variable, "a", tmp_path, given))
+    (warnings,) = own_ranks.run(with_sources, 1, (command, variable, "a", tmp_path, given))
     assert warnings == [f"Ignoring {warning.replace('JOB', str(job))}."]
 
 
-def test_a_base_model_needs_a_chat_template(ranks: RankPool, tmp_path: Path) -> None:
+def test_a_base_model_needs_a_chat_template(own_ranks: RankPool, tmp_path: Path) -> None:
     base = write_language_model(tmp_path / "base", write_text(tmp_path), tmp_path / "cache")
-    (answer,) = ranks.run(on_a_host, 1, ("a", tmp_path, flags(base, tmp_path)))
+    (answer,) = own_ranks.run(on_a_host, 1, ("a", tmp_path, flags(base, tmp_path)))
     assert "--model must have a chat template" in answer
 
     template = tmp_path / "template.jinja"
     template.write_text("{% for message in messages %}{{ message.content }}.{% endfor %}", "utf-8")
     given = flags(base, tmp_path, chat_template_path=template, max_steps=1)
-    (answer,) = ranks.run(on_a_host, 1, ("a", tmp_path, given))
+    (answer,) = own_ranks.run(on_a_host, 1, ("a", tmp_path, given))
     assert "Saved the model" in answer
 
 

@@ -9,7 +9,3 @@ from torch import Tensor, nn
 def loss_of(model: nn.Module, rank: int, step: int) -> Tensor:
     batch = torch.randn(5, 6, generator=torch.Generator().manual_seed(100 * rank + step))
     return model(batch).square().mean()
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])

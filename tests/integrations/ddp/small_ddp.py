@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
-from contextlib import nullcontext
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
 
 from decent_opt.testing import seeded
+from tests.helpers.training import flat
 
 BUCKET = 4096 / 2**20  # MB: three buckets for the model below
 
@@ -37,10 +39,6 @@ def net(**options: Any) -> Net:
 
 def batch(rank: int, step: int) -> Tensor:
     return torch.randn(5, 6, generator=torch.Generator().manual_seed(100 * rank + step))
-
-
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()])
 
 
 def train(ddp: nn.Module, optimizer: torch.optim.Optimizer, rank: int, steps: range, scale: float = 1.0) -> None:
@@ -86,11 +84,14 @@ def resumes_exactly(rank: int, folder: str, wrap: Callable[..., Any], options: A
     return same and before["step"] == after["step"] == 10 and torch.equal(flat(straight), flat(second))
 
 
-def wait_for(path: Path) -> None:
-    deadline = time.monotonic() + 60
-    while not path.exists():
-        assert time.monotonic() < deadline, f"{path.name} never came"
-        time.sleep(0.005)
+@contextmanager
+def logged() -> Iterator[list[str]]:
+    """Collect the messages that the package logs in this rank."""
+    texts: list[str] = []
+    handler = logging.Handler()
+    handler.emit = lambda record: texts.append(record.getMessage())
+    with mock.patch.object(logging.getLogger("decent_opt"), "handlers", [handler]):
+        yield texts
 
 
 class WithLoss(nn.Module):

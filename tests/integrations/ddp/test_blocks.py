@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import logging
 import pickle
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,9 @@ from decent_opt.integrations.ddp_blocks import BlockSparseState, block_sparse_ho
 from decent_opt.monitoring import RoundRecord
 from decent_opt.sparsification import BlockSampler
 from decent_opt.testing import RankPool
+from tests.helpers.training import flat
 from tests.integrations.ddp import small_ddp
-from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, sgd, train
+from tests.integrations.ddp.small_ddp import BUCKET, batch, net, sgd, train
 
 ESTIMATORS = ["unbiased", "error_feedback", "control_variate"]
 MEMORIES = {
@@ -423,17 +423,10 @@ def test_saved_residuals_are_sent_in_any_memory_order(ranks: RankPool, memory_fo
 
 
 def warnings(rank: int) -> list[str]:
-    texts: list[str] = []
-    handler = logging.Handler()
-    handler.emit = lambda record: texts.append(record.getMessage())  # type: ignore[method-assign]
-    logger = logging.getLogger("decent_opt")
-    logger.addHandler(handler)
-    try:
+    with small_ddp.logged() as texts:
         for tau, aggregation in ((0.9, "gather"), (1 / 3, "gather"), (1 / 3, "server")):
             model, _ = wrap(net(), {"tau": tau, "aggregation": aggregation})
             train(model, sgd(model), rank, range(2))
-    finally:
-        logger.removeHandler(handler)
     return texts
 
 

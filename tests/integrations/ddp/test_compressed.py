@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from pathlib import Path
 from typing import Any
@@ -20,8 +19,9 @@ from decent_opt.integrations.ddp_compressed import CompressedState, compressed_h
 from decent_opt.monitoring import RoundRecord
 from decent_opt.testing import RankFailed, RankPool, seeded
 from tests.helpers.combinations import quick
+from tests.helpers.training import flat
 from tests.integrations.ddp import small_ddp
-from tests.integrations.ddp.small_ddp import BUCKET, batch, flat, net, sgd, train
+from tests.integrations.ddp.small_ddp import BUCKET, batch, net, sgd, train
 
 LAWS = ["sign", "topk:share=0.1", "random-blocks", "int8", "identity"]
 
@@ -397,17 +397,10 @@ def test_ranks_out_of_step_are_named(ranks: RankPool) -> None:
 
 
 def warnings(rank: int) -> list[str]:
-    texts: list[str] = []
-    handler = logging.Handler()
-    handler.emit = lambda record: texts.append(record.getMessage())  # type: ignore[method-assign]
-    logger = logging.getLogger("decent_opt")
-    logger.addHandler(handler)
-    try:
+    with small_ddp.logged() as texts:
         for spec, error_feedback in (("sign", True), ("sign", False), ("int8", False), ("identity", False)):
             model, _ = wrap(net(), spec, {"error_feedback": error_feedback})
             train(model, sgd(model), rank, range(2))
-    finally:
-        logger.removeHandler(handler)
     return texts
 
 

@@ -12,7 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt.local_steps.step_scale import FEWEST_COORDINATES
 from decent_opt.testing import RankPool
-from tests.integrations.ddp.small_ddp import WithLoss, batch, flat
+from tests.helpers.training import flat
+from tests.integrations.ddp.small_ddp import WithLoss, batch
 from tests.integrations.hugging_face.environment import DOCS, side
 
 PAGE = (DOCS / "local-steps.md").read_text("utf-8")

@@ -17,7 +17,8 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.integrations._internal.ddp.no_sync import NoReducer
 from decent_opt.integrations.ddp import GossipState, decentralize, gossip_hook
 from decent_opt.testing import RankPool, run_ranks, seeded
-from tests.integrations.ddp.small_ddp import batch, flat, wait_for
+from tests.helpers.training import flat, wait_for
+from tests.integrations.ddp.small_ddp import batch
 
 PD = {"algorithm": "pd", "timeout": 60}
 

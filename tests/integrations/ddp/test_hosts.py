@@ -14,7 +14,8 @@ from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.local_steps.messages.message import HEADER_BYTES
 from decent_opt.testing import RankPool, run_ranks, seeded
 from decent_opt.topology import make_topology
-from tests.integrations.ddp.host_training import flat, loss_of
+from tests.helpers.training import flat
+from tests.integrations.ddp.host_training import loss_of
 from tests.reference.matrix import PeriodicSimulator
 from tests.reference.rules import SGDM
 

@@ -19,7 +19,8 @@ from decent_opt.optim import LocalAdamW
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.helpers.torch_features import needs_muon
-from tests.integrations.ddp.host_training import flat, loss_of
+from tests.helpers.training import flat
+from tests.integrations.ddp.host_training import loss_of
 from tests.integrations.hugging_face.host_runs import AUTO, accelerated, run, same, trained
 
 ADAMW, SGD = partial(torch.optim.AdamW, lr=0.01), partial(torch.optim.SGD, lr=0.1, momentum=0.9)

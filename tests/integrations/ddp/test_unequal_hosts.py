@@ -18,7 +18,8 @@ from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.topology import make_topology
 from decent_opt.topology.base import WeightedTopology
 from tests.helpers.combinations import quick
-from tests.integrations.ddp.host_training import flat, loss_of
+from tests.helpers.training import flat
+from tests.integrations.ddp.host_training import loss_of
 from tests.reference.compressed import CompressedSimulator
 from tests.reference.matrix import PeriodicSimulator
 from tests.reference.rules import SGDM

@@ -23,11 +23,6 @@ pytestmark = pytest.mark.timeout(200)
 OPTIONS: dict[str, Any] = {"tau": 0.25, "estimator": "error_feedback", "block": 8, "seed": 3}
 
 
-@pytest.fixture
-def pool(deepspeed_ranks: RankPool) -> RankPool:
-    return deepspeed_ranks
-
-
 def under_deepspeed(rank: int, cell: Cell, options: dict[str, Any], folder: str) -> dict[str, Any]:
     """Six steps; with a folder they are interrupted after the third."""
     config = {**small.settings(cell), "decent_opt_blocks": options}
@@ -82,9 +77,9 @@ def by_hand(rank: int, cell: Cell, options: dict[str, Any], steps: int) -> Tenso
     ids=str,
 )
 def test_steps_are_those_of_the_estimator(
-    pool: RankPool, tmp_path: Path, cell: Cell, options: dict[str, Any], interrupted: bool
+    deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, options: dict[str, Any], interrupted: bool
 ) -> None:
-    found = pool.run(under_deepspeed, 4, (cell, options, str(tmp_path) if interrupted else ""))
+    found = deepspeed_ranks.run(under_deepspeed, 4, (cell, options, str(tmp_path) if interrupted else ""))
     expected = run_ranks(by_hand, 4, "loopback", (cell, options, 6), timeout=60)
     for f in found:
         assert float((f["weights"] - expected[0]).abs().max()) < 1e-6  # float32: sums in another order
@@ -116,15 +111,15 @@ def through(rank: int, entry_point: str) -> Tensor:
 
 
 @pytest.mark.parametrize("entry_point", ["launcher", pytest.param("accelerate", marks=pytest.mark.long)])
-def test_other_entry_points_read_the_block(pool: RankPool, entry_point: str) -> None:
+def test_other_entry_points_read_the_block(deepspeed_ranks: RankPool, entry_point: str) -> None:
     expected = run_ranks(by_hand, 2, "loopback", (Cell(), OPTIONS, 4), timeout=60)[0]
-    for weights in pool.run(through, 2, (entry_point,)):
+    for weights in deepspeed_ranks.run(through, 2, (entry_point,)):
         assert float((weights - expected).abs().max()) < 1e-6  # float32: sums in another order
 
 
 @pytest.mark.stage_0_in_bf16
-def test_bfloat16_workers_stay_equal(pool: RankPool) -> None:
-    found = pool.run(under_deepspeed, 4, (Cell(dtype="bf16"), OPTIONS, ""))
+def test_bfloat16_workers_stay_equal(deepspeed_ranks: RankPool) -> None:
+    found = deepspeed_ranks.run(under_deepspeed, 4, (Cell(dtype="bf16"), OPTIONS, ""))
     assert all(torch.equal(f["weights"], found[0]["weights"]) for f in found)
     expected = run_ranks(by_hand, 4, "loopback", (Cell(), OPTIONS, 6), timeout=60)[0]
     assert float((found[0]["weights"] - expected).abs().mean()) < 1e-3  # 8 bits of gradients and weights

@@ -24,11 +24,6 @@ pytest.importorskip("deepspeed", reason="deepspeed is not installed")
 pytestmark = pytest.mark.timeout(200)
 
 
-@pytest.fixture
-def pool(deepspeed_ranks: RankPool) -> RankPool:
-    return deepspeed_ranks
-
-
 def resume(rank: int, cell: Cell, block: dict[str, Any], folder: str, optimizer: str) -> dict[str, Any]:
     """Seven steps at once, and the same seven with a new engine after the third, which is between two rounds."""
     scheduler = {"type": "WarmupLR", "params": {"warmup_max_lr": small.LR, "warmup_num_steps": 6}}
@@ -65,10 +60,10 @@ RESUMED: list[tuple[Cell, dict[str, Any], str]] = [
 
 @pytest.mark.parametrize(("cell", "options", "optimizer"), quick(RESUMED[::3], RESUMED), ids=str)
 def test_interrupted_training_equals_uninterrupted(
-    pool: RankPool, tmp_path: Path, cell: Cell, options: dict[str, Any], optimizer: str
+    deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, options: dict[str, Any], optimizer: str
 ) -> None:
     block = {**small.block_of(cell), **options}
-    found = pool.run(resume, 4, (cell, block, str(tmp_path), optimizer))
+    found = deepspeed_ranks.run(resume, 4, (cell, block, str(tmp_path), optimizer))
     for f in found:
         assert f["loaded"] and f["equal"]
         assert f["rounds"] == (3, 3)
@@ -101,11 +96,13 @@ def elsewhere(rank: int, cell: Cell, folder: str, exact: bool, saves: bool) -> t
 @pytest.mark.parametrize(
     ("stage", "exact"), quick([(2, True), (0, False)], [(s, e) for s in (0, 2, 3) for e in (True, False)])
 )
-def test_new_replica_count_resumes_from_average(pool: RankPool, tmp_path: Path, stage: int, exact: bool) -> None:
+def test_new_replica_count_resumes_from_average(
+    deepspeed_ranks: RankPool, tmp_path: Path, stage: int, exact: bool
+) -> None:
     cell = Cell(stage, algorithm="cpd")
-    average, _ = pool.run(elsewhere, 4, (cell, str(tmp_path), exact, True))[0]
+    average, _ = deepspeed_ranks.run(elsewhere, 4, (cell, str(tmp_path), exact, True))[0]
     assert (tmp_path / "replica-1").exists() == exact
-    for found, steps in pool.run(elsewhere, 2, (cell, str(tmp_path), exact, False)):
+    for found, steps in deepspeed_ranks.run(elsewhere, 2, (cell, str(tmp_path), exact, False)):
         torch.testing.assert_close(found, average, rtol=0, atol=1e-6)
         assert steps == 6
 
@@ -132,12 +129,12 @@ def without_frozen(rank: int, folder: str, saves: bool) -> Tensor:
     return average
 
 
-def test_the_trainer_can_leave_out_frozen_weights(pool: RankPool, tmp_path: Path) -> None:
-    average = pool.run(without_frozen, 4, (str(tmp_path), True))[0]
+def test_the_trainer_can_leave_out_frozen_weights(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    average = deepspeed_ranks.run(without_frozen, 4, (str(tmp_path), True))[0]
     saved = [torch.load(file, weights_only=False)["module"] for file in tmp_path.rglob("*_model_states.pt")]
     assert [set(module) for module in saved] == [{"2.weight", "2.bias"}] * 4
     for ranks in (4, 2):  # Two ranks load the mean, which they sum in another order.
-        for found in pool.run(without_frozen, ranks, (str(tmp_path), False)):
+        for found in deepspeed_ranks.run(without_frozen, ranks, (str(tmp_path), False)):
             torch.testing.assert_close(found, average, rtol=0, atol=1e-6)
 
 
@@ -163,8 +160,8 @@ def export(rank: int, cell: Cell, folder: str) -> tuple[Tensor, Tensor]:
     ],
     ids=str,
 )
-def test_export_writes_average(pool: RankPool, tmp_path: Path, cell: Cell) -> None:
-    found = pool.run(export, 4, (cell, str(tmp_path)))
+def test_export_writes_average(deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell) -> None:
+    found = deepspeed_ranks.run(export, 4, (cell, str(tmp_path)))
     model = torch.load(tmp_path / "model.bin", weights_only=True)
     average = torch.stack([before for before, _ in found]).mean(0)
     exported = torch.cat([model[name].float().reshape(-1) for name, _ in small.net().named_parameters()])
@@ -197,8 +194,8 @@ def from_plain(rank: int, cell: Cell, folder: str) -> tuple[bool, int, str]:
     return taken, begun, message
 
 
-def test_a_checkpoint_of_plain_deepspeed_and_one_that_lacks_a_part(pool: RankPool, tmp_path: Path) -> None:
-    found = pool.run(from_plain, 4, (Cell(0), str(tmp_path)))
+def test_a_checkpoint_of_plain_deepspeed_and_one_that_lacks_a_part(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    found = deepspeed_ranks.run(from_plain, 4, (Cell(0), str(tmp_path)))
     assert [(taken, begun) for taken, begun, _ in found] == [(True, 0)] * 4
     assert all(
         message.startswith("Disagreement: part of a checkpoint must be the same on all ranks")
@@ -227,8 +224,8 @@ def from_copies(rank: int, cell: Cell, base: str) -> tuple[bool, list[str]]:
     return same, messages
 
 
-def test_machines_load_copies_at_different_paths(pool: RankPool, tmp_path: Path) -> None:
-    for same, (elsewhere, gone) in pool.run(from_copies, 2, (Cell(0), str(tmp_path))):
+def test_machines_load_copies_at_different_paths(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    for same, (elsewhere, gone) in deepspeed_ranks.run(from_copies, 2, (Cell(0), str(tmp_path))):
         assert same
         assert (
             elsewhere.startswith("tag of the checkpoint must be the same on all ranks")
@@ -261,6 +258,6 @@ def fill_disk(rank: int, cell: Cell, folder: Path, exact: bool) -> None:
 
 @pytest.mark.parametrize(("stage", "exact"), [(0, True), (2, False)])
 def test_a_full_disk_raises_on_all_ranks_and_keeps_the_earlier_checkpoint(
-    pool: RankPool, tmp_path: Path, stage: int, exact: bool
+    deepspeed_ranks: RankPool, tmp_path: Path, stage: int, exact: bool
 ) -> None:
-    pool.run(fill_disk, 4 if stage else 2, (Cell(stage=stage), tmp_path, exact))
+    deepspeed_ranks.run(fill_disk, 4 if stage else 2, (Cell(stage=stage), tmp_path, exact))

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
-from tests.integrations.ddp.small_ddp import wait_for
+from tests.helpers.training import wait_for
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell
 
@@ -25,11 +25,6 @@ PD = {"algorithm": "pd"}
 pytestmark = pytest.mark.timeout(200)
 
 CLIPPED = {"gradient_clipping": 0.3}  # below the norms here, which are about 1
-
-
-@pytest.fixture
-def pool(deepspeed_ranks: RankPool) -> RankPool:
-    return deepspeed_ranks
 
 
 # -- without the block ---------------------------------------------------------------------------------------------
@@ -56,10 +51,10 @@ def losses(rank: int, cell: Cell, make: str) -> list[float]:
 
 
 @pytest.mark.parametrize("cell", quick([Cell(2)], [Cell(0, groups=2), Cell(0, "bf16"), Cell(2)]), ids=str)
-def test_bit_identical_to_deepspeed_without_config_block(pool: RankPool, cell: Cell) -> None:
-    plain = pool.run(losses, 2, (cell, "deepspeed"))
+def test_bit_identical_to_deepspeed_without_config_block(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    plain = deepspeed_ranks.run(losses, 2, (cell, "deepspeed"))
     for make in ("initialize", "attach"):
-        assert pool.run(losses, 2, (cell, make)) == plain
+        assert deepspeed_ranks.run(losses, 2, (cell, make)) == plain
 
 
 def test_signature_extends_deepspeed_with_meet() -> None:
@@ -92,8 +87,8 @@ def warm_plain(rank: int, cell: Cell) -> Tensor:
 @pytest.mark.parametrize(
     "cell", quick([Cell(3)], [Cell(0), Cell(1, groups=2), Cell(2, accumulation=2), Cell(3)]), ids=str
 )
-def test_warmup_is_plain_deepspeed_on_all_ranks(pool: RankPool, cell: Cell) -> None:
-    warmed, plain = pool.run(warm, 4, (cell,)), pool.run(warm_plain, 4, (cell,))
+def test_warmup_is_plain_deepspeed_on_all_ranks(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    warmed, plain = deepspeed_ranks.run(warm, 4, (cell,)), deepspeed_ranks.run(warm_plain, 4, (cell,))
     for (weights, kinds, distance), expected in zip(warmed, plain, strict=True):
         assert float((weights - expected).abs().max()) < 1e-6  # float32: sums in another order
         assert kinds == ["gradient"] * 4 + ["gossip"]
@@ -136,8 +131,10 @@ def silent(rank: int, cell: Cell, folder: str, lamb: bool) -> int:
 @pytest.mark.parametrize(
     ("cell", "lamb"), [(Cell(0), False), (Cell(0, "bf16"), False), (Cell(0, "bf16"), True)], ids=str
 )
-def test_a_slow_peer_delays_nobody_between_rounds(pool: RankPool, tmp_path: Path, cell: Cell, lamb: bool) -> None:
-    assert pool.run(silent, 2, (cell, str(tmp_path), lamb), timeout=30) == [2, 2]
+def test_a_slow_peer_delays_nobody_between_rounds(
+    deepspeed_ranks: RankPool, tmp_path: Path, cell: Cell, lamb: bool
+) -> None:
+    assert deepspeed_ranks.run(silent, 2, (cell, str(tmp_path), lamb), timeout=30) == [2, 2]
 
 
 def clipped(rank: int) -> list[float]:
@@ -155,8 +152,8 @@ def clipped(rank: int) -> list[float]:
     return [float((small.weights(engine) - before).norm())]
 
 
-def test_each_worker_clips_its_own_gradient(pool: RankPool) -> None:
-    (short,), (long,) = pool.run(clipped, 2)
+def test_each_worker_clips_its_own_gradient(deepspeed_ranks: RankPool) -> None:
+    (short,), (long,) = deepspeed_ranks.run(clipped, 2)
     assert long == pytest.approx(0.3, rel=1e-4)
     assert 0 < short < 0.01
 
@@ -182,8 +179,8 @@ def overflow(rank: int, cell: Cell, warmup: int) -> tuple[list[bool], int, list[
 
 
 @pytest.mark.parametrize("cell", quick(OVERFLOWING[:1], OVERFLOWING), ids=str)
-def test_a_worker_that_skips_a_step_takes_part_in_the_round(pool: RankPool, cell: Cell) -> None:
-    found = pool.run(overflow, 4, (cell, 0))
+def test_a_worker_that_skips_a_step_takes_part_in_the_round(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    found = deepspeed_ranks.run(overflow, 4, (cell, 0))
     skips = (1,) if cell.stage == 0 else (0, 1)
     assert [applied for applied, _, _ in found] == [[True, rank not in skips, True, True] for rank in range(4)]
     assert all(rounds == 2 for _, rounds, _ in found)
@@ -193,8 +190,8 @@ def test_a_worker_that_skips_a_step_takes_part_in_the_round(pool: RankPool, cell
 @pytest.mark.parametrize(
     "cell", quick([Cell(1, "bf16")], [*(Cell(stage, "bf16") for stage in range(4)), Cell(2, "fp16")]), ids=str
 )
-def test_overflow_in_warmup_leaves_workers_equal(pool: RankPool, cell: Cell) -> None:
-    found = pool.run(overflow, 4, (cell, 4))
+def test_overflow_in_warmup_leaves_workers_equal(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    found = deepspeed_ranks.run(overflow, 4, (cell, 4))
     for weights in zip(*(w for _, _, w in found), strict=True):
         assert all(torch.equal(w, weights[0]) and w.isfinite().all() for w in weights)
     # DeepSpeed's all-reduce makes all skip; ours leaves out the group that is not finite.
@@ -318,8 +315,8 @@ def refused_by_all(rank: int, case: str) -> str:
         ),
     ],
 )
-def test_error_reaches_all_ranks(pool: RankPool, case: str, expected: str) -> None:
-    first, second = pool.run(refused_by_all, 2, (case,))
+def test_error_reaches_all_ranks(deepspeed_ranks: RankPool, case: str, expected: str) -> None:
+    first, second = deepspeed_ranks.run(refused_by_all, 2, (case,))
     assert first.startswith(expected)
     assert second != "nothing"
 
@@ -348,8 +345,8 @@ def attached(rank: int, folder: str) -> tuple[bool, int, str]:
     return again, decent.rounds.group["decent_round"], message
 
 
-def test_attach_is_idempotent_and_rounds_reach_the_monitor(pool: RankPool, tmp_path: Path) -> None:
-    for again, rounds, message in pool.run(attached, 2, (str(tmp_path),)):
+def test_attach_is_idempotent_and_rounds_reach_the_monitor(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
+    for again, rounds, message in deepspeed_ranks.run(attached, 2, (str(tmp_path),)):
         assert again
         assert rounds == 2
         assert message.startswith("config must match the engine's existing options, ")
@@ -393,8 +390,8 @@ def fused(rank: int) -> tuple[float, bool]:
 
 
 @pytest.mark.stage_0_in_bf16
-def test_flat_masters_of_fused_optimizers(pool: RankPool) -> None:
-    for distance, follows in pool.run(fused, 2):
+def test_flat_masters_of_fused_optimizers(deepspeed_ranks: RankPool) -> None:
+    for distance, follows in deepspeed_ranks.run(fused, 2):
         assert distance == 0.0
         assert follows
 
@@ -416,8 +413,8 @@ def data_of(rank: int, cell: Cell) -> list[list[int]]:
 
 
 @pytest.mark.parametrize("cell", [Cell(0), Cell(2)], ids=str)
-def test_no_two_ranks_are_given_the_same_data(pool: RankPool, cell: Cell) -> None:
-    for parts in zip(*pool.run(data_of, 4, (cell,)), strict=True):
+def test_no_two_ranks_are_given_the_same_data(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    for parts in zip(*deepspeed_ranks.run(data_of, 4, (cell,)), strict=True):
         assert sorted(item for part in parts for item in part) == [*range(12)]
 
 
@@ -447,6 +444,6 @@ def built_in_shards(rank: int) -> tuple[Tensor, Tensor]:
     return found[0], found[1]
 
 
-def test_model_that_is_built_in_shards_starts_and_trains_identically(pool: RankPool) -> None:
-    for sharded, whole in pool.run(built_in_shards, 4):
+def test_model_that_is_built_in_shards_starts_and_trains_identically(deepspeed_ranks: RankPool) -> None:
+    for sharded, whole in deepspeed_ranks.run(built_in_shards, 4):
         assert float((sharded - whole).abs().max()) < 1e-6

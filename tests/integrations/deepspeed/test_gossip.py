@@ -27,11 +27,6 @@ CELLS = [
 STEPS = 7
 
 
-@pytest.fixture
-def pool(deepspeed_ranks: RankPool) -> RankPool:
-    return deepspeed_ranks
-
-
 def follow(rank: int, cell: Cell, block: dict[str, Any]) -> dict[str, Any]:
     """Start, masters after each step, weights, rounds begun; and all again after `consensus_`."""
     engine = small.engine_of(cell, small.settings(cell, block))
@@ -93,9 +88,9 @@ def test_cells_cover_all_pairs() -> None:
 
 
 @pytest.mark.parametrize("cell", quick(CELLS[::9], CELLS), ids=str)
-def test_four_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
+def test_four_ranks_match_reference(deepspeed_ranks: RankPool, cell: Cell) -> None:
     shards = 2 if cell.stage else 1
-    found = pool.run(follow, 4, (cell, small.block_of(cell)))
+    found = deepspeed_ranks.run(follow, 4, (cell, small.block_of(cell)))
     check_against_simulator(cell, found, "ring", shards)
     check_consensus(cell, found, shards)
 
@@ -113,8 +108,8 @@ def model_follows(rank: int, cell: Cell) -> list[float]:
 
 
 @pytest.mark.parametrize("cell", [Cell(stage, "bf16") for stage in range(4)], ids=str)
-def test_the_model_follows_its_masters(pool: RankPool, cell: Cell) -> None:
-    assert pool.run(model_follows, 4, (cell,)) == [[0.0] * 4] * 4
+def test_the_model_follows_its_masters(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    assert deepspeed_ranks.run(model_follows, 4, (cell,)) == [[0.0] * 4] * 4
 
 
 def with_offload(rank: int, stage: int) -> list[tuple[Tensor, Tensor, Tensor, float]]:
@@ -136,8 +131,8 @@ def with_offload(rank: int, stage: int) -> list[tuple[Tensor, Tensor, Tensor, fl
 
 
 @pytest.mark.parametrize("stage", quick([3], [1, 2, 3]))
-def test_offloading_to_host_memory_changes_nothing(pool: RankPool, stage: int) -> None:
-    results = pool.run(with_offload, 4, (stage,))
+def test_offloading_to_host_memory_changes_nothing(deepspeed_ranks: RankPool, stage: int) -> None:
+    results = deepspeed_ranks.run(with_offload, 4, (stage,))
     for there, in_host_memory in results:
         assert there[3] == in_host_memory[3] > 0
         assert all(torch.equal(one, other) for one, other in zip(there[:3], in_host_memory[:3], strict=True))
@@ -153,15 +148,15 @@ def equal_after_rounds(rank: int, cell: Cell) -> list[Tensor]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("cell", [Cell(stage, dtype) for stage in range(4) for dtype in ("fp32", "bf16")], ids=str)
-def test_after_a_round_on_the_complete_graph_all_are_equal(pool: RankPool, cell: Cell) -> None:
-    steps = list(zip(*pool.run(equal_after_rounds, 4, (cell,)), strict=True))
+def test_after_a_round_on_the_complete_graph_all_are_equal(deepspeed_ranks: RankPool, cell: Cell) -> None:
+    steps = list(zip(*deepspeed_ranks.run(equal_after_rounds, 4, (cell,)), strict=True))
     equal = [all(torch.equal(w, weights[0]) for w in weights) for weights in steps]
     assert equal == [False, True, False, True]
 
 
 @pytest.mark.parametrize("cell", [Cell(0), Cell(1, groups=2), Cell(3, algorithm="cpd")], ids=str)
-def test_two_ranks_match_reference(pool: RankPool, cell: Cell) -> None:
+def test_two_ranks_match_reference(deepspeed_ranks: RankPool, cell: Cell) -> None:
     block = small.block_of(cell, **({"shard_group_size": 1} if cell.stage else {}))
-    found = pool.run(follow, 2, (cell, block))
+    found = deepspeed_ranks.run(follow, 2, (cell, block))
     check_against_simulator(cell, found, "ring", 1)
     check_consensus(cell, found, 1)

@@ -12,9 +12,9 @@ from transformers import TrainerCallback
 
 from decent_opt.communication import time_limit
 from decent_opt.testing import RankPool
+from tests.helpers.training import flat
 from tests.integrations.deepspeed import small_deepspeed as small
 from tests.integrations.deepspeed.small_deepspeed import Cell, launched_for_deepspeed
-from tests.integrations.hugging_face.environment import flat
 from tests.integrations.hugging_face.small_trainer import NEW, Texts, gpt2
 
 pytest.importorskip("deepspeed", reason="deepspeed is not installed")

@@ -32,13 +32,6 @@ from tests.integrations.engines import Model, flat, mesh_of
 BF16 = {"mp_policy": MixedPrecisionPolicy(torch.bfloat16)}
 
 
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Ranks remember their hosts, so these tests do not share a pool with others."""
-    with RankPool(timeout=150) as pool:
-        yield pool
-
-
 def build(layout="1-D", **options):
     model = Model()
     shape = {"(1, N)": (1, 4), "HSDP": (2, 2), "tensor parallel": (2, 2)}.get(layout, (dist.get_world_size(),))

@@ -15,19 +15,11 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.monitoring import report
-from decent_opt.testing import RankPool
 from tests.integrations.engine_scripts import assert_close
 from tests.integrations.engines import Fsdp2, flat, launcher
 
 STEPS = 3
 MICRO_BATCHES = 2  # of one call of the schedule
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the launcher's patches would also remove those on which other tests rely."""
-    with RankPool(timeout=100) as pool:
-        yield pool
 
 
 @cache

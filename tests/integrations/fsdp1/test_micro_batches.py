@@ -25,13 +25,6 @@ from tests.integrations.fsdp1.small_fsdp1 import FLAT, OFFLOAD, as_on_gpus, buil
 MASTER_SUMS = {"mixed_precision": MixedPrecision(torch.bfloat16, torch.float32)}
 
 
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the patches would also remove those on which other tests rely."""
-    with RankPool(timeout=120) as pool:
-        yield pool
-
-
 def gradients_of(model):
     return flat(parameter.grad for parameter in model.parameters())
 

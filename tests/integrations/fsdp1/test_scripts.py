@@ -20,16 +20,8 @@ from decent_opt.errors import ConfigError, Disagreement
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations._internal.fsdp1 import adapter
 from decent_opt.monitoring import report
-from decent_opt.testing import RankPool
 from tests.integrations.engines import flat, launcher
 from tests.integrations.fsdp1.small_fsdp1 import BF16, FLAT, OFFLOAD, Model, as_on_gpus, build, long, loss_of
-
-
-@pytest.fixture(scope="module")
-def own_ranks():
-    """Reverting the patches would also remove those on which other tests rely."""
-    with RankPool(timeout=90) as pool:
-        yield pool
 
 
 @as_on_gpus()

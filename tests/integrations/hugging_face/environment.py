@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import os
 import re
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
@@ -75,10 +74,6 @@ def net() -> nn.Module:
         return nn.Sequential(nn.Linear(6, 16), nn.Tanh(), nn.Linear(16, 2))
 
 
-def flat(model: nn.Module) -> Tensor:
-    return torch.cat([p.detach().reshape(-1) for p in model.parameters()]).clone()
-
-
 def section(page: str, heading: str) -> str:
     """Return the text under a heading of a page of the docs, including its subsections."""
     text = (DOCS / page).read_text("utf-8")
@@ -102,10 +97,3 @@ def table(page: str, heading: str) -> dict[str, list[str]]:
     """Return the two-column table in a section of the docs, as a map from a row's first cell to its second's code."""
     rows = [line.strip("| ").split(" | ") for line in section(page, heading).splitlines() if line.startswith("|")][2:]
     return {first: re.findall("`([^`]+)`", second) for first, second in rows}
-
-
-def wait_for(path: Path) -> None:
-    deadline = time.monotonic() + 60
-    while not path.exists():
-        assert time.monotonic() < deadline, f"{path.name} never came"
-        time.sleep(0.005)

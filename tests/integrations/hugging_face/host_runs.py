@@ -20,7 +20,8 @@ from decent_opt.local_steps import hosts
 from decent_opt.recipes.support.trainer_report import run_of_trainer
 from decent_opt.testing import RankPool
 from tests.helpers.reports import fresh_reports
-from tests.integrations.hugging_face.environment import flat, launched, net, on_hosts
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched, net, on_hosts
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
 CLIP = 0.05

@@ -18,7 +18,8 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool, run_ranks
 from tests.helpers.combinations import each_once
-from tests.integrations.hugging_face.environment import Points, diff_of, flat, launched, net, side, table, wait_for
+from tests.helpers.training import flat, wait_for
+from tests.integrations.hugging_face.environment import Points, diff_of, launched, net, side, table
 
 STEPS, BATCH, PERIOD = 20, 3, 3
 PD = {"algorithm": "pd", "period": PERIOD}

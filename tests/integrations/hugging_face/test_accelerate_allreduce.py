@@ -19,7 +19,8 @@ from decent_opt.integrations.accelerate import averaged, decentralized, prepare
 from decent_opt.monitoring.process import process
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.torch_features import muon_or_sgd
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched
 
 STEPS = 4
 BITS_4 = {"bits": 4}

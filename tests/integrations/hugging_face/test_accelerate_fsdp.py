@@ -25,14 +25,6 @@ from tests.helpers.combinations import quick
 from tests.integrations.fsdp.small_fsdp import Net, loss_of, make, optimizer_of, rows, sharded, whole
 from tests.integrations.hugging_face.environment import launched
 
-
-@pytest.fixture(scope="module")
-def ranks() -> Iterator[RankPool]:
-    """Of this module alone: every mesh leaves process groups behind, whose threads would slow down all later tests."""
-    with RankPool(timeout=100) as pool:
-        yield pool
-
-
 STEPS = 8
 OPTIONS: dict[str, Any] = {"algorithm": "pd", "period": 2, "topology": "complete", "timeout": 60}
 
@@ -106,8 +98,8 @@ def train_plain(rank: int) -> tuple[Tensor, int]:
 
 
 @pytest.mark.long
-def test_matches_fsdp_integration(ranks: RankPool) -> None:
-    found, wanted = ranks.run(train, 4, (None, "", 0)), ranks.run(train_plain, 4, ())
+def test_matches_fsdp_integration(own_ranks: RankPool) -> None:
+    found, wanted = own_ranks.run(train, 4, (None, "", 0)), own_ranks.run(train_plain, 4, ())
     for one, other in zip(found, wanted, strict=True):
         assert one is not None
         assert (one[0] - other[0]).abs().max() < 1e-6
@@ -115,20 +107,20 @@ def test_matches_fsdp_integration(ranks: RankPool) -> None:
 
 
 @pytest.mark.parametrize("cut", quick([5], [4, 5]))  # at a round, and between two
-def test_resume_bit_exact(ranks: RankPool, tmp_path: Path, cut: int) -> None:
-    wanted = ranks.run(train, 4, (None, "", 0))
-    ranks.run(train, 4, (cut, str(tmp_path / "saved"), 0))
-    for one, other in zip(ranks.run(train, 4, (cut, str(tmp_path / "saved"), 1)), wanted, strict=True):
+def test_resume_bit_exact(own_ranks: RankPool, tmp_path: Path, cut: int) -> None:
+    wanted = own_ranks.run(train, 4, (None, "", 0))
+    own_ranks.run(train, 4, (cut, str(tmp_path / "saved"), 0))
+    for one, other in zip(own_ranks.run(train, 4, (cut, str(tmp_path / "saved"), 1)), wanted, strict=True):
         assert one is not None
         assert other is not None
         assert torch.equal(one[0], other[0])
 
 
-def test_the_quantized_allreduce_keeps_replicas_identical_and_resumes(ranks: RankPool, tmp_path: Path) -> None:
+def test_the_quantized_allreduce_keeps_replicas_identical_and_resumes(own_ranks: RankPool, tmp_path: Path) -> None:
     options = {"bits": 4}
-    wanted = ranks.run(train, 4, (None, "", 0, options))
-    ranks.run(train, 4, (5, str(tmp_path), 0, options))
-    resumed = ranks.run(train, 4, (5, str(tmp_path), 1, options))
+    wanted = own_ranks.run(train, 4, (None, "", 0, options))
+    own_ranks.run(train, 4, (5, str(tmp_path), 0, options))
+    resumed = own_ranks.run(train, 4, (5, str(tmp_path), 1, options))
     # Older versions of Accelerate load no sharded state into a new optimizer.
     is_exact = "get_optimizer_state_dict" in inspect.getsource(load_fsdp_optimizer)
     assert all(torch.equal(weights, resumed[0][0]) for weights, _ in resumed)
@@ -154,8 +146,8 @@ def save_the_average(rank: int, folder: str) -> Tensor:
     return average
 
 
-def test_save_model_inside_averaged_writes_average(ranks: RankPool, tmp_path: Path) -> None:
-    averages = ranks.run(save_the_average, 4, (str(tmp_path),))
+def test_save_model_inside_averaged_writes_average(own_ranks: RankPool, tmp_path: Path) -> None:
+    averages = own_ranks.run(save_the_average, 4, (str(tmp_path),))
     net = Net(1)
     net.load_state_dict(load_file(tmp_path / "model.safetensors"))
     saved = torch.cat([p.detach().reshape(-1) for p in net.parameters()])
@@ -178,7 +170,7 @@ def refused(rank: int, folder: str) -> list[str]:
     return messages
 
 
-def test_unsupported_setup_raises(ranks: RankPool, tmp_path: Path) -> None:
-    for mixes, state in ranks.run(refused, 4, (str(tmp_path),)):
+def test_unsupported_setup_raises(own_ranks: RankPool, tmp_path: Path) -> None:
+    for mixes, state in own_ranks.run(refused, 4, (str(tmp_path),)):
         assert "must be a plain torch optimizer with FSDP2, got LocalAdamW" in mixes
         assert "load_state must be one that save_state wrote after prepare()" in state

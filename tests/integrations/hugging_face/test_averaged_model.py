@@ -19,8 +19,9 @@ from decent_opt.checkpoint import mixture
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
+from tests.helpers.training import flat
 from tests.integrations.hugging_face import sharded_trainer as small
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.small_trainer import Texts, trainer_of
 
 NEVER = {"period": 100}  # no round: the workers' own models differ all the time

@@ -9,7 +9,8 @@ import torch
 import torch.distributed as dist
 
 from decent_opt import ConfigError
-from tests.integrations.hugging_face.environment import flat, launched, net
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched, net
 
 FULL = OSError(errno.ENOSPC, "No space left on device")
 PART = "decent_opt.checkpoint.parts.store"

@@ -12,7 +12,8 @@ from torch import Tensor
 from transformers import TrainerCallback
 
 from decent_opt.testing import RankPool
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.small_trainer import trainer_of
 
 

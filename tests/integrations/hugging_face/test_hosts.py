@@ -18,7 +18,8 @@ from decent_opt.integrations.ddp import decentralize, host_groups
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
 from tests.helpers.reports import fresh_reports
-from tests.integrations.hugging_face.environment import flat, net
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import net
 from tests.integrations.hugging_face.host_runs import (
     AUTO,
     CLIP,

@@ -8,7 +8,8 @@ from transformers import TrainerCallback
 
 from decent_opt import PDSGDM, ConfigError
 from decent_opt.integrations.transformers import DecentTrainer
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2, trainer_of
 
 CPD = {"algorithm": "cpd", "period": 4, "timeout": 20}

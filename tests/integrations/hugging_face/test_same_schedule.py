@@ -12,7 +12,8 @@ from torch.utils.data import IterableDataset
 from decent_opt.errors import Disagreement
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
 pytestmark = pytest.mark.timeout(200)

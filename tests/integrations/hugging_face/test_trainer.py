@@ -20,7 +20,8 @@ from decent_opt import ConfigError, Decentralized
 from decent_opt.checkpoint.files import Part, filled
 from decent_opt.testing import RankPool, run_ranks, seeded
 from tests.helpers.combinations import quick
-from tests.integrations.hugging_face.environment import diff_of, flat, launched, side, table, wait_for
+from tests.helpers.training import flat, wait_for
+from tests.integrations.hugging_face.environment import diff_of, launched, side, table
 from tests.integrations.hugging_face.small_trainer import NEW, PERIOD, SGDM, STEPS, Texts, arguments, gpt2, trainer_of
 
 

@@ -21,7 +21,8 @@ from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
 from tests.helpers.torch_features import muon_or_sgd
-from tests.integrations.hugging_face.environment import flat, launched, on_hosts
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched, on_hosts
 from tests.integrations.hugging_face.small_trainer import NEW, Texts, arguments, gpt2
 
 STEPS = 6

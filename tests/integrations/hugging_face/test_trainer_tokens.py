@@ -15,8 +15,9 @@ from decent_opt.integrations._internal.hugging_face import token_average
 from decent_opt.integrations.accelerate import decentralized
 from decent_opt.integrations.transformers import DecentTrainer
 from decent_opt.testing import RankPool
+from tests.helpers.training import flat
 from tests.integrations.hugging_face import sharded_trainer as small
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
 
 

@@ -14,7 +14,8 @@ import pytest
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
-from tests.integrations.hugging_face.environment import flat, launched
+from tests.helpers.training import flat
+from tests.integrations.hugging_face.environment import launched
 from tests.integrations.hugging_face.sharded_trainer import (
     BY_HOST,
     ONE_BIT,
