@@ -25,8 +25,9 @@ from pydantic import BaseModel
 from decent_opt.errors import ConfigError
 
 _PROTOCOL = 5  # Earlier ones name the class of a bytearray.
+_PACKAGE = "decent_opt"
 # The packages whose dataclasses and pydantic models may be sent. Their methods see fields that a peer has chosen.
-_RECORD_PACKAGES = ("decent_opt.", "torch.distributed.checkpoint.metadata")
+_RECORD_PACKAGES = (f"{_PACKAGE}.", "torch.distributed.checkpoint.metadata")
 _PLAIN_TYPES: tuple[type, ...] = (int, float, bytes, tuple, list, set, frozenset)
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 
@@ -91,7 +92,8 @@ def _take_apart(item: Any) -> tuple[Any, ...]:
     if isinstance(item, complex):
         return "complex", item.real, item.imag
     if _record_class(cls.__module__, cls.__qualname__) is cls:
-        return "record", cls.__module__, cls.__qualname__, _record_parts(item)
+        is_own = cls.__module__.startswith(f"{_PACKAGE}.")  # Its path is relative, which shortens small messages.
+        return "record", cls.__module__.removeprefix(_PACKAGE if is_own else ""), cls.__qualname__, _record_parts(item)
     if isinstance(item, str):
         return "plain", str.__str__(item)
     if isinstance(item, Mapping):
@@ -131,6 +133,7 @@ def _record_parts(record: Any) -> Any:
 
 
 def _build_record(module: str, name: str, parts: Any) -> Any:
+    module = _PACKAGE + module if module.startswith(".") else module
     if (cls := _record_class(module, name)) is None:
         raise pickle.UnpicklingError(f"A message from another rank must hold only data, got {module}.{name}.")
     if issubclass(cls, Enum):
