@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from enum import Enum, Flag
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -92,8 +93,7 @@ def _take_apart(item: Any) -> tuple[Any, ...]:
     if isinstance(item, complex):
         return "complex", item.real, item.imag
     if _record_class(cls.__module__, cls.__qualname__) is cls:
-        is_own = cls.__module__.startswith(f"{_PACKAGE}.")  # Its path is relative, which shortens small messages.
-        return "record", cls.__module__.removeprefix(_PACKAGE if is_own else ""), cls.__qualname__, _record_parts(item)
+        return "record", _short_path(cls.__module__), cls.__qualname__, _record_parts(item)
     if isinstance(item, str):
         return "plain", str.__str__(item)
     if isinstance(item, Mapping):
@@ -102,6 +102,12 @@ def _take_apart(item: Any) -> tuple[Any, ...]:
         if isinstance(item, base):
             return "plain", base(item)
     return "unsupported", f"{cls.__module__}.{cls.__qualname__}"
+
+
+@cache  # Pickle writes a string only once if it is the same object.
+def _short_path(module: str) -> str:
+    """Return a module's path, relative to this package if it is in it, because small messages consist mostly of it."""
+    return module.removeprefix(_PACKAGE) if module.startswith(f"{_PACKAGE}.") else module
 
 
 def _build(kind: str, *parts: Any) -> Any:
