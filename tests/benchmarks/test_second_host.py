@@ -168,8 +168,13 @@ def test_the_tables_and_the_chart_show_every_method_of_the_stored_runs() -> None
 def test_the_readme_states_the_stored_results() -> None:
     readme = (Path(__file__).parents[2] / "README.md").read_text("utf-8")
     assert "](benchmarks/results/second_host.svg)" in readme
-    for comparison in (FOUR_USUAL, FOUR_TUNED):
-        assert f"{stored_speedups(comparison)['cpd']:.1f} times" in readme
+    two, four = (
+        stored_speedups(comparison) | {"sparse": next(plan.pairs(STORED, comparison))["speedup"]}
+        for comparison in (Comparison(2, USUAL_LR), FOUR_USUAL)
+    )
+    assert f"{two['allreduce'] / two[PLAIN]:.1f} times" in readme
+    for method in (PLAIN, "allreduce", "sparse", "cpd"):
+        assert f"| {two[method]:.2f} | {four[method]:.2f} |" in readme
 
 
 @pytest.mark.parametrize("comparison", COMPARISONS, ids=str)
