@@ -1,11 +1,11 @@
-"""Scale the learning rate for the duration of an optimizer's update, by the factor of `local_steps/step_scale.py`.
+"""Scale the learning rate for the duration of an optimizer's update, by the factor of `step_scale.py`.
 
 The last of the optimizer's step pre-hooks scales the rate, and the first of its post-hooks restores it. So schedulers,
 logs, closures and other hooks see only the script's values, in every engine, and the optimizer's state is not touched.
 If a subclass extends `step`, the two enclose only its call of the known `step`, since the rest may set the rate itself.
 
 Decoupled weight decay is proportional to the rate, and is therefore divided by the factor. With SGD, the factor
-raises the threshold of gradient clipping instead. Optimizers that `local_steps/known_updates.py` does not list are left
+raises the threshold of gradient clipping instead. Optimizers that `known_updates.py` does not list are left
 alone, with a warning.
 """
 

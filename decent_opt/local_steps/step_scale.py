@@ -19,7 +19,7 @@ instead, with the size of a clipped step as the rate.
 
 The samples have their own v, so this works however Adam stores its moments. A result is adopted two rounds after
 its samples were sent: the host then never waits for a GPU, and saving between two steps cannot change the run.
-`local_steps/scaled_steps.py` applies the factor.
+`scaled_steps.py` applies the factor.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Most of these tensors never change (position tables, frozen weights). Others change during training (running means,
 codebooks, a teacher that tracks its student). The workers detect the latter collectively, by comparing each tensor's
 current checksum with its initial one, and average them. Buffers without a meaningful mean are broadcast from rank 0
-instead (see `buffer_rules.py`). Tensors with non-finite values are left out of the average.
+instead (see `replica/buffer_rules.py`). Tensors with non-finite values are left out of the average.
 """
 
 from __future__ import annotations

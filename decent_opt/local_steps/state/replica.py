@@ -89,7 +89,7 @@ class Mixer:
 class Replica(Mixer):
     """The parameters in an optimizer's groups, reread at every round so that freezing and unfreezing take effect.
 
-    Worker-local parameters (see `ddp_ignored.py`) are stepped but never mixed.
+    Worker-local parameters (see `replica/ddp_ignored.py`) are stepped but never mixed.
 
     Args:
         optimizer: The base optimizer.
