@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from decent_opt.allreduce.quantized import QuantizedReduction
 from decent_opt.communication import connect
 from decent_opt.compression.hadamard import MessageLayout
 from decent_opt.exchange.allreduce import QuantizedAllReduce
@@ -16,7 +17,7 @@ from tests.reference import quantized_allreduce as reference
 STEPS = 4
 
 
-class Observed(QuantizedAllReduce):
+class Observed(QuantizedReduction):
     """Keeps the tiles of the mean that this rank encodes as a reducer, and zeros elsewhere.
 
     The random signs of that message depend on the last bits of the mean, so the reference must start from the same one.
@@ -26,7 +27,7 @@ class Observed(QuantizedAllReduce):
 
     def _encode(self, buffer: Tensor, layout: MessageLayout, message: Tensor, sender: int) -> None:
         self.reduced = torch.zeros_like(buffer)
-        if sender == self.size:
+        if sender == self._transport.size:
             for tile in layout.tiles:
                 region = (tile.rows, tile.columns), (tile.stride, 1), tile.offset
                 self.reduced.as_strided(*region).copy_(buffer.as_strided(*region))
@@ -41,7 +42,7 @@ def train(rank: int, bits: int) -> list[tuple[Tensor, Tensor, Tensor]]:
             nn.Embedding(270, 12), nn.Linear(12, 300), nn.Tanh(), nn.Linear(300, 20), nn.Linear(20, 3)
         )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    allreduce = Observed(connect(), bits)
+    allreduce = QuantizedAllReduce(connect(), bits)
     generator = torch.Generator().manual_seed(rank)
     records = []
     for _ in range(STEPS):
@@ -51,7 +52,7 @@ def train(rank: int, bits: int) -> list[tuple[Tensor, Tensor, Tensor]]:
         for parameter in model.parameters():
             local = parameter.grad.clone()
             allreduce.average_([parameter.grad])
-            records.append((local, allreduce.reduced.view_as(local), parameter.grad.clone()))
+            records.append((local, allreduce._quantized.reduced.view_as(local), parameter.grad.clone()))
         optimizer.step()
     return records
 
@@ -62,7 +63,8 @@ def matches(actual: Tensor, expected: Tensor) -> bool:
 
 
 @pytest.mark.parametrize(("workers", "bits"), [(2, 4), (3, 4), (4, 4), (3, 3), (2, 2), (4, 2)])
-def test_both_stages_agree_with_the_reference(workers: int, bits: int) -> None:
+def test_both_stages_agree_with_the_reference(workers: int, bits: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("decent_opt.exchange.allreduce.QuantizedReduction", Observed)
     exact = []
     for records in zip(*run_ranks(train, workers, "loopback", (bits,)), strict=True):
         gradients, reduced, results = zip(*records, strict=True)
