@@ -28,7 +28,7 @@ import decent_opt
 assert set(decent_opt.__all__) <= set(dir(decent_opt))
 assert "torch" not in sys.modules
 folders = {name.split(".")[1] for name in sys.modules if name.startswith("decent_opt.")}
-assert not folders & {"checkpoint", "islands", "optim", "topology", "worker"}, folders
+assert {name for name in folders if not name.startswith("_")} <= {"errors", "integrations"}, folders
 
 assert callable(decent_opt.optim.proximal)
 assert decent_opt.optim.PDSGDM is decent_opt.PDSGDM
