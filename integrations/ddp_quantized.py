@@ -4,7 +4,7 @@
     model.register_comm_hook(QuantizedState(algorithm="sparse"), quantized_hook)
 
 Replicas stay bit-identical. By default the optimizer is untouched, and there is no state to save. The algorithm is in
-`exchange/allreduce.py`.
+`allreduce/quantized.py`.
 """
 
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.

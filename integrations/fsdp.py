@@ -14,7 +14,7 @@ same shard in the other replicas:
   that share the DTensors' memory.
 
 A model that is sharded over all ranks has no replicas. With "allreduce", it caches the other hosts' weights
-and quantizes the reduce-scatter (`collectives/sharded`). `export_weights(model)` reads all weights from that cache.
+and quantizes the reduce-scatter (`allreduce/sharded/`). `export_weights(model)` reads all weights from that cache.
 
 With `meet="10.0.0.5:29700"` instead of a mesh, the ranks of this machine hold one replica, and other machines can join:
 see docs/elastic.md.

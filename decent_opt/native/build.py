@@ -72,7 +72,7 @@ def load() -> ctypes.CDLL:
 
 
 def cache_folder() -> Path:
-    """Return the folder in which this user's compiled kernels are cached."""
+    """Return the folder in which this user's compiled kernels, tokenizers and token ids are cached."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "decent_opt"
 
 

@@ -1,4 +1,4 @@
-"""Bucketed exact averages and broadcasts for lists of tensors of any dtype and shape."""
+"""Bucketed exact averages, broadcasts and the consensus distance, for lists of tensors of any dtype and shape."""
 
 from __future__ import annotations
 

@@ -5,6 +5,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.docs.blocks import MANUAL, REFERENCES, ROOT
+from tests.helpers.sources import PACKAGE, sources
 
 PAGES = {*MANUAL, *REFERENCES, *ROOT.glob("*.md"), *ROOT.glob("benchmarks/**/*.md"), ROOT / "tests/README.md"}
 FIRST_RUN = [ROOT / "docs" / name for name in ("quickstart.md", "two-hosts.md", "fine-tune.md")]
@@ -36,10 +37,20 @@ def test_links_lead_to_existing_files_and_headings() -> None:
 
 
 def test_pages_that_the_source_names_exist() -> None:
-    sources = [path for folder in ("decent_opt", "integrations", "recipes") for path in ROOT.glob(f"{folder}/**/*.py")]
-    named = {page for path in sources for page in re.findall(r"\w+/[\w/-]+\.md\b", path.read_text("utf-8"))}
+    named = {page for path in sources().values() for page in re.findall(r"\w+/[\w/-]+\.md\b", path.read_text("utf-8"))}
     assert named
     assert [page for page in named if not (ROOT / page).exists()] == []
+
+
+def test_package_paths_that_the_source_names_exist() -> None:
+    folders = "|".join(path.parent.name for path in PACKAGE.glob("*/__init__.py"))
+    broken = [
+        f"{module}: {named}"
+        for module, path in sources().items()
+        for named in re.findall(rf"`((?:{folders})/[\w/]*(?:\.py)?)`", path.read_text("utf-8"))
+        if not (PACKAGE / named).exists()
+    ]
+    assert broken == []
 
 
 def test_manual_has_at_most_30000_words() -> None:

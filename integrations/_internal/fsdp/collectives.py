@@ -1,4 +1,4 @@
-"""Translate the buffers of FSDP2's all-gathers and reduce-scatters for `collectives/sharded`."""
+"""Translate the buffers of FSDP2's all-gathers and reduce-scatters for `allreduce/sharded/`."""
 
 from __future__ import annotations
 
