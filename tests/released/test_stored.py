@@ -28,7 +28,7 @@ STORED = [(folder, name) for folder, ends in ENDS.items() for name in ends]
 TOLERANCE = 1e-5
 # These had a global model, so another method takes their last steps. `test_global_model.py` checks what it starts from.
 MIGRATED = re.compile(r"(pickled_)?default_(adamw|sgd).*|unclipped_adamw|lost_host_onebit|api_(?!.*allreduce).*")
-WITHOUT_GLOBAL_MODEL = {"format_1_e56415f", "format_1_0.7.0"}
+WITHOUT_GLOBAL_MODEL = {"format_1_e56415f", "format_1_0.7.0", "format_1_0.8.0"}
 # Their replicas had the look-ahead that only sharded models still have. Their matrices are too small to be delayed.
 LOOKED_AHEAD = {("format_1_0.4.0", "sparse"), ("format_1_0.4.0", "pickled_sparse_hook")}
 
