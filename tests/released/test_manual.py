@@ -1,4 +1,4 @@
-"""The commands, flags, names and options that the manuals of 0.6.0 and 0.7.0 show still exist."""
+"""The commands, flags, names and options that the manuals of 0.6.0 to 0.8.0 show still exist."""
 
 from __future__ import annotations
 
