@@ -30,6 +30,7 @@ from decent_opt.launcher.environment import BOOTSTRAP
 from decent_opt.launcher.install import apply_patches
 from decent_opt.monitoring import activity, report
 from decent_opt.monitoring.process import process
+from decent_opt.sparse.method import wait_for_all_slices
 from tests.helpers.reports import fresh_reports
 from tests.helpers.slow_link import link
 from tests.helpers.training import flat
@@ -69,6 +70,7 @@ def under_launcher(**options: Any) -> Iterator[StringIO]:
         apply_patches()
         try:
             yield messages
+            wait_for_all_slices()  # Without the patches, a later test's `hvd.init` would forget their handles.
         finally:
             revert_patches()
 
