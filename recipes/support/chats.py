@@ -183,7 +183,7 @@ class _Report:
             print(f"Read {rows} as raw text, without adding a chat template (see --text_format).")
         if self.wrapped_rows:
             rows = format_count(self.wrapped_rows, "row")
-            print(f"Read {rows} of strings as chats. For no chat template, pass --text_format raw.")
+            print(f"The chat template is applied to {rows} of plain text. To omit it, pass --text_format raw.")
 
 
 def _readings(
