@@ -195,7 +195,7 @@ def test_common_formats_are_read_whole(row: Any, expected: Any, qwen2: Model, ca
 @pytest.mark.parametrize("row", [HH, {"prompt": "\n\nHuman: Hi\n\nAssistant:"} | ANSWERS])
 def test_transcripts_become_messages_on_request(row: Any, capsys: pytest.CaptureFixture[str]) -> None:
     assert list(loaded([row], chat_tokenizer(), "chat")) == [PAIR | {"tools": None}]
-    assert "strings as chats" in capsys.readouterr().out
+    assert "chat template is applied to 1 row" in capsys.readouterr().out
 
 
 def test_the_schemas_of_functions_become_tools() -> None:
