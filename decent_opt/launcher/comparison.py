@@ -249,7 +249,8 @@ class Comparison:
         self._say(f"{self._name}: with decent-opt, {_describe(compressed)}")
         self._say(f"{self._name}: with {baseline}, {_describe(plain)}")
         self._say(f"{self._name}: decent-opt is {speedup:.2f} times as fast{caveat}; continuing with {winner}")
-        for line in attachment.monitor.report.describe_one_host(min(median(plain), median(compressed))):
+        attachment.monitor.report.note_comparison(min(median(plain), median(compressed)))
+        for line in attachment.monitor.report.describe_one_host():
             self._say(f"{self._name}: {line}")
         self._say_flag()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ class Measurement:
         total: The costs of all completed steps.
         timed: The costs of the steps whose duration is representative.
         steady: The costs of the timed steps, without those that block only at the start of a run.
+        compared_seconds: The shorter of the step times that `--compare` has measured, or infinity without it.
         is_steady: Whether later steps will wait as long as the last one did.
         host: The host's traffic, or None if this rank does not follow it.
         hosts: The compute times of all hosts, as of the last `read_hosts`.
@@ -47,6 +49,7 @@ class Measurement:
         self.total = Costs()
         self.timed = Costs()
         self.steady = Costs()
+        self.compared_seconds = math.inf
         self.is_steady = True
         self.has_paused = False
         self.hosts: list[HostTime] = []
@@ -191,7 +194,8 @@ class Measurement:
         factor = self.network.batch_factor
         if factor <= 1 or not self.has_times or self.seems_mostly_foreign:  # Foreign waits would pass as compute.
             return None
-        return factor * self.timed.compute_seconds / self.timed.steps
+        # A whole step bounds the compute time, which other processes may have inflated while it was measured.
+        return factor * min(self.timed.compute_seconds / self.timed.steps, self.compared_seconds)
 
     def host_bytes(self) -> HostBytes | None:
         """Read the host's counters, and return what it has sent, or None if that is unknown."""

@@ -10,6 +10,7 @@ report of the first to communicate is the leader: it includes the costs of the o
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
@@ -279,23 +280,24 @@ class RunReport:
             found["decent/host_share"] = timed.host_share
         return found
 
-    def describe_one_host(self, step_seconds: float | None = None) -> list[str]:
-        """Return the line on a step of this host alone, and the advice to use it if it is faster, as far as known.
-
-        Args:
-            step_seconds: The step time to beat. By default, it is that of the steady steps.
-        """
+    def note_comparison(self, step_seconds: float) -> None:
+        """Record the shorter step time of `--compare`, which one host has to beat from now on."""
         if self._leader is not None:
-            return self._leader.describe_one_host(step_seconds)
+            self._leader.note_comparison(step_seconds)
+        self._measurement.compared_seconds = step_seconds
+
+    def describe_one_host(self) -> list[str]:
+        """Return the line on a step of this host alone, and the advice to use it if it is faster, as far as known."""
+        if self._leader is not None:
+            return self._leader.describe_one_host()
         measurement = self._measurement
         alone = measurement.one_host_seconds
         if alone is None or self._has_only_weights:
             return []
         line = f"this host alone would need about {format_seconds(alone)} per step, calculated from its compute time"
         steady = measurement.steady
-        if step_seconds is None and steady.steps:
-            step_seconds = steady.seconds / steady.steps
-        if step_seconds is None or not self._has_final_share:  # Later steps will wait less.
+        step_seconds = min(steady.seconds / steady.steps if steady.steps else math.inf, measurement.compared_seconds)
+        if step_seconds == math.inf or not self._has_final_share:  # Later steps will wait less.
             return [line]
         advice = one_host_advice(alone, step_seconds, self._network, self.is_sharded)
         return [line] if advice is None else [line, f"that is faster: {advice}"]

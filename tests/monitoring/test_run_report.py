@@ -569,7 +569,18 @@ def test_even_a_short_run_is_compared_with_one_host(changes, is_sharded, wait, a
     summary = lines(capsys)[-1]
     assert re.findall("this host alone would need about (.*) per step", summary) == ([alone] if alone else [])
     assert re.findall("that is faster: (.*) times the gradient accumulation", summary) == ([advice] if advice else [])
-    assert len(run.report.describe_one_host(0.5)) == bool(alone)  # `--compare` has found a faster way.
+    run.report.note_comparison(0.5)  # `--compare` has found a faster way.
+    assert len(run.report.describe_one_host()) == bool(alone)
+
+
+def test_one_host_needs_at_most_the_time_of_all_hosts_in_a_compared_step(capsys) -> None:
+    run = Simulated()
+    run.train(10, compute=0.4, wait=0.6)
+    run.report.note_comparison(0.11)
+    run.report.finish()
+    summary = lines(capsys)[-1]
+    assert "this host alone would need about 220 ms per step" in summary
+    assert "use one host" not in summary
 
 
 def test_one_host_is_not_advised_from_steps_that_will_later_overlap(capsys) -> None:
