@@ -21,6 +21,7 @@ import torch.distributed as dist
 from decent_opt import run
 from decent_opt._patching import revert_patches
 from decent_opt.integrations._internal.deepspeed.config_guard import refuse_unread_blocks
+from decent_opt.launcher import fsdp_scripts
 from decent_opt.launcher.accelerate_launch import load_for_launch
 from decent_opt.testing import RankPool
 from tests.helpers.combinations import quick
@@ -42,6 +43,7 @@ def run_script(rank: int, folder: Path, kind: str, method: str, source: str, hos
     flags = ["--config", method] if source == "command" else []
     arguments = ["run", *flags, SCRIPT, str(folder), kind, *([method] if source == "block" else [])]
     gc.collect()
+    fsdp_scripts._meshes.clear()  # An earlier test may have divided these ranks into other hosts.
     refuse_unread_blocks()  # as after the import of decent_opt
     with ExitStack() as stack, fresh_reports(), redirect_stderr(io.StringIO()) as messages:
         stack.callback(revert_patches)
