@@ -1,7 +1,7 @@
-"""Keep CI within its budget, by leaving slow cases of parametrized tests to the nightly. `make budget` runs both steps:
+"""Keep CI within its budget, by leaving slow cases and the slowest tests to the nightly. `make budget` runs both steps:
 
     pytest --all-cases --cpu-profile FILE    appends each test's CPU time, including that of its ranks
-    python -m tests.helpers.budget FILE      writes tests/nightly_cases.txt, whose cases are then marked as long
+    python -m tests.helpers.budget FILE      writes tests/nightly_cases.txt, whose entries are then marked as long
 
 CPU time depends far less on parallel tests than wall time does.
 """
@@ -17,11 +17,18 @@ import psutil
 import pytest
 
 LIST = Path(__file__).parents[1] / "nightly_cases.txt"
-BUDGET = 1900  # CPU seconds, for the short tests and their fixtures
+BUDGET = 2400  # CPU seconds, for the short tests and their fixtures
 QUICK = 0.2  # CPU seconds up to which a case always stays
+SLOW = 4  # CPU seconds above which a function leaves as a whole
+SLOW_FIXTURES = 30  # CPU seconds of shared fixtures above which a file leaves as a whole
 ALWAYS = re.compile(
     r"tests/(released|packaging|horovod)/"
     r"|test_engine_contract.py::test_four_bits"  # each engine against its plain run
+)
+ONE_CASE_AT_LEAST = re.compile(  # the default method, the launcher, the reference implementations and the structure
+    r"tests/(allreduce|exchange|reference)/|tests/test_"
+    r"|tests/integrations/test_(default_method|engine_contract).py"
+    r"|tests/launcher/test_(commands|run|sharded_scripts).py"
 )
 
 
@@ -66,14 +73,21 @@ def cpu_seconds():
 
 
 def mark_nightly_cases(items, listed):
-    """Mark the listed cases as long. However outdated the list is, every function keeps a short case."""
+    """Mark the listed files, functions and cases as long.
+
+    However outdated the list is, a function keeps a short case unless it or its file is listed itself.
+    """
     functions = defaultdict(list)
     for item in items:
         if item.get_closest_marker("long") is None:
-            functions[item.nodeid.partition("[")[0]].append(item)
-    for cases in functions.values():
+            functions[function_of(item.nodeid)].append(item)
+    for function, cases in functions.items():
         slow = [case for case in cases if case.nodeid in listed]
-        for case in slow[1:] if len(slow) == len(cases) else slow:
+        if function in listed or file_of(function) in listed:
+            slow = cases
+        elif len(slow) == len(cases):
+            slow = slow[1:]
+        for case in slow:
             case.add_marker(pytest.mark.long)
 
 
@@ -86,7 +100,7 @@ def select(seconds):
     kept = {case for case, cost in seconds.items() if cost <= QUICK or ALWAYS.search(case)}
     functions = defaultdict(list)
     for case in sorted(seconds):
-        functions[case.partition("[")[0]].append(case)
+        functions[function_of(case)].append(case)
     uses = Counter()
     for cases in functions.values():
         slow = [case for case in cases if case not in kept]
@@ -99,16 +113,48 @@ def select(seconds):
     return kept
 
 
+def slowest(seconds, fixture_seconds):
+    """Return the functions and files that leave CI as a whole, given the seconds of cases and of files' fixtures.
+
+    A file whose functions are all slow keeps its quickest one.
+    """
+    files = defaultdict(Counter)
+    for case, cost in seconds.items():
+        functions = files[file_of(case)]
+        functions[function_of(case)] = max(functions[function_of(case)], cost)
+    found = set()
+    for file, functions in files.items():
+        if fixture_seconds[file] > SLOW_FIXTURES:
+            found.add(file)
+        else:
+            found |= {function for function, cost in functions.most_common()[:-1] if cost > SLOW}
+    return {name for name in found if not (ALWAYS.search(name) or ONE_CASE_AT_LEAST.search(name))}
+
+
+def file_of(case):
+    return case.partition("::")[0]
+
+
+def function_of(case):
+    return case.partition("[")[0]
+
+
 def file_and_parameters(case):
-    return case.partition("::")[0], case.partition("[")[2]
+    return file_of(case), case.partition("[")[2]
 
 
 def main(profile):
     records = [json.loads(line) for line in Path(profile).read_text("utf-8").splitlines()]
     seconds = {record["id"]: record["own"] for record in records if not record["is_skipped"]}
+    fixture_seconds = Counter()
+    for record in records:
+        fixture_seconds[file_of(record["id"])] += record["shared"]
     kept = select(seconds)
-    total = sum(record["shared"] for record in records) + sum(map(seconds.get, kept))
-    lines = ["# Written by `make budget`. These cases count as long tests.", *sorted(seconds.keys() - kept)]
+    whole = slowest({case: seconds[case] for case in kept}, fixture_seconds)
+    remaining = {case for case in seconds if whole.isdisjoint((file_of(case), function_of(case)))}
+    kept &= remaining
+    total = sum(map(seconds.get, kept)) + sum(cost for file, cost in fixture_seconds.items() if file not in whole)
+    lines = ["# Written by `make budget`. These count as long tests.", *sorted(whole | (remaining - kept))]
     LIST.write_text("\n".join(lines) + "\n", "utf-8")
     print(f"CI keeps {len(kept)} of {len(seconds)} cases, which take {total:.0f} CPU seconds. The slowest are:")
     for case in sorted(kept, key=seconds.get, reverse=True)[:15]:
