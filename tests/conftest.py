@@ -79,13 +79,25 @@ def ranks(session_pool: RankPool) -> Iterator[RankPool]:
     _replace_leaking_ranks(session_pool, MAX_THREADS_BETWEEN_MODULES)
 
 
+class RestartingPool(RankPool):
+    """Starts all ranks anew when a call needs more than the last one, so that they have all run the same calls.
+
+    Otherwise a new rank would wait in its first `enable()` for those that have already passed theirs.
+    """
+
+    def run(self, function, n, args=(), timeout=None):
+        if self._world is not None and n > self._world[0]:
+            self._stop()
+        return super().run(function, n, args, timeout)
+
+
 @pytest.fixture(scope="module")
 def own_ranks() -> Iterator[RankPool]:
     """Yield a pool for one module whose tests leave something in their ranks that would affect other modules.
 
     Meshes leak process groups, and reverting the launcher's patches also removes those on which other tests rely.
     """
-    with RankPool(timeout=200, patience=5) as pool:
+    with RestartingPool(timeout=200, patience=5) as pool:
         yield pool
 
 
