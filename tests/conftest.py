@@ -80,7 +80,7 @@ def ranks(session_pool: RankPool) -> Iterator[RankPool]:
 
 
 class RestartingPool(RankPool):
-    """Starts all ranks anew when a call needs more than the last one, so that they have all run the same calls.
+    """Restarts all ranks when the world size grows, so that they have all run the same functions.
 
     Otherwise a new rank would wait in its first `enable()` for those that have already passed theirs.
     """

@@ -17,10 +17,10 @@ import psutil
 import pytest
 
 LIST = Path(__file__).parents[1] / "nightly_cases.txt"
-BUDGET = 2400  # CPU seconds, for the short tests and their fixtures
+BUDGET = 1900  # CPU seconds, for the short tests and their fixtures
 QUICK = 0.2  # CPU seconds up to which a case always stays
-SLOW = 4  # CPU seconds above which a function leaves as a whole
-SLOW_FIXTURES = 30  # CPU seconds of shared fixtures above which a file leaves as a whole
+SLOW = 4  # CPU seconds above which all cases of a function move to the nightly
+SLOW_FIXTURES = 30  # CPU seconds of shared fixtures above which a whole file moves to the nightly
 ALWAYS = re.compile(
     r"tests/(released|packaging|horovod)/"
     r"|test_engine_contract.py::test_four_bits"  # each engine against its plain run
@@ -114,7 +114,7 @@ def select(seconds):
 
 
 def slowest(seconds, fixture_seconds):
-    """Return the functions and files that leave CI as a whole, given the seconds of cases and of files' fixtures.
+    """Return the functions and files that move to the nightly, given the seconds of cases and of files' fixtures.
 
     A file whose functions are all slow keeps its quickest one.
     """

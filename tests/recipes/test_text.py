@@ -163,7 +163,8 @@ def test_the_tokenizer_learns_from_long_words_in_pieces(tmp_path: Path, monkeypa
 
 def test_a_missing_default_text_names_the_command(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(text, "_TEXT_PACKAGE", "surely_not_installed")
-    with pytest.raises(ConfigError, match=r"pip install --no-deps surely-not-installed`.*--data"):
+    advice = r"pip install --no-deps surely-not-installed`\. A recipe that has --data also takes your own text files"
+    with pytest.raises(ConfigError, match=advice):
         text.read_text()
 
 
