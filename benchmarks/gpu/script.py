@@ -38,7 +38,9 @@ def main() -> None:
     parser.add_argument("--local-steps", action="store_true", help="call `decentralize`, as `cpd` requires")
     args = parser.parse_args()
     if args.engine == "zero3":
-        import deepspeed  # noqa: F401 (It takes seconds, so it precedes the wait.)
+        import deepspeed  # It takes seconds, so it precedes the wait.
+
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # On CPUs, it would compile for minutes.
     while not Path("go").exists():  # The previous job still has the GPU.
         time.sleep(0.05)
 
