@@ -18,7 +18,7 @@ from decent_opt.testing import RankPool
 from tests.helpers.training import flat
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.environment import launched
-from tests.integrations.hugging_face.small_trainer import Texts, arguments, gpt2
+from tests.integrations.hugging_face.small_trainer import NEW, Texts, arguments, gpt2
 
 
 def train(folder: Path, resume: Path | None = None, **options: Any) -> dict[str, Any]:
@@ -89,6 +89,7 @@ def mean_after_one_step(rank: int, root: Path, kind: str, options: dict[str, Any
 
 
 @pytest.mark.timeout(200)
+@pytest.mark.skipif(not NEW, reason="sharding on CPUs needs transformers 5")
 def test_sharded_workers_take_the_step_of_the_all_reduce_on_average(deepspeed_ranks: RankPool, tmp_path: Path) -> None:
     small.save_base(tmp_path)
     exact = {"algorithm": "pd", "period": 8, "warmup_steps": 2}
