@@ -22,7 +22,7 @@ from tests.helpers.combinations import quick
 from tests.helpers.training import flat
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.environment import launched
-from tests.integrations.hugging_face.small_trainer import Texts, trainer_of
+from tests.integrations.hugging_face.small_trainer import NEW, Texts, trainer_of
 
 NEVER = {"period": 100}  # no round: the workers' own models differ all the time
 
@@ -196,6 +196,8 @@ JOBS = [(kind, exact) for kind in ("ddp", "fsdp", "zero2", "zero3") for exact in
 def test_callbacks_may_take_the_state_dict_of_equal_replicas(
     deepspeed_ranks: RankPool, tmp_path: Path, kind: str, exact: bool
 ) -> None:
+    if kind != "ddp" and not NEW:
+        pytest.skip("ZeRO and FSDP2 need transformers 5")
     small.save_base(tmp_path)
     options = {"algorithm": "pd", "period": 100, "warmup_steps": 1, "exact_checkpoints": exact}
     for events in deepspeed_ranks.run(read_where_allowed, 4, (tmp_path, kind, options)):
