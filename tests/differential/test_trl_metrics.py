@@ -57,5 +57,7 @@ def test_only_the_scripts_own_gathers_block(ours: Launch, plain: Launch, scenari
         pytest.skip("the SFTTrainer of TRL 1.14 has other gathers, which stay blocking")
     calls = [run.results[scenario][0]["calls"] for run in (plain, ours)]
     assert [one.get("all_gather", 0) for one in calls] == [MICRO_BATCHES * count for count in GATHERS[scenario]]
-    if "cpd" in ours.output:  # A step between rounds has no other collective either.
-        assert calls[1].keys() <= {"all_gather"}
+    others = {name: count for name, count in calls[1].items() if name != "all_gather"}
+    assert "async all_gather" not in others
+    if "cpd" in ours.output:  # Between rounds, a step only starts the vote on the flags of the script's callback.
+        assert others == {"async all_reduce": 1}

@@ -94,7 +94,7 @@ def train(kind, folder, resumes, *, subclass=None, has_experts=False, gathers_in
 
     def counted(name, original, *args, **kwargs):
         if Count.step == 2:  # from the end of the second step to that of the third, with no log in between
-            calls[name] += 1
+            calls[f"async {name}" if kwargs.get("async_op") else name] += 1
         return original(*args, **kwargs)
 
     trainer.add_callback(Count)
