@@ -105,7 +105,13 @@ def check(pool: RankPool, root: Path, setup: Setup, shards: int = 2, is_saved: b
         tolerance = 0.02 if setup.arguments.get("bf16") else 1e-5  # The saved model is evaluated in float32.
         assert saved_loss(root, root / "a" / "checkpoint-2") == pytest.approx(losses[0], abs=tolerance)
         assert saved_loss(root, root / "a" / "final") == pytest.approx(losses[1], abs=tolerance)
-    assert logged(log, "decent/compression_ratio")[-1] > 1.5
+    ratio = logged(log, "decent/compression_ratio")[-1]
+    if setup.options == ONE_BIT:
+        # Two of the four steps end with a checkpoint, for which the replicas are averaged in float32.
+        share_of_averages = 1 if setup.arguments.get("bf16") else 1 / 2
+        assert 0 < 1 / ratio - share_of_averages < 1 / 6
+    else:
+        assert ratio > 1.5
     # Across hosts, a resumed run sends more, because it refills the weight cache.
     traffic = ("decent/bytes_sent", "decent/compression_ratio") if setup.options else ()
     for name in ("loss", "learning_rate", *traffic):
