@@ -77,7 +77,10 @@ def test_hadamard_kernels_compile(compiled: Variants, architecture: str, case: s
     assert [variant["kernel"] for variant in variants] == ["write_scales", "quantize", "decode_mean", "mean_in_order"]
     assert decoder["inexact_instructions"] == 0
     assert scales["vector_accesses"] > 0
-    assert codes["paired_accesses"] > 0
+    if case.startswith("float32"):  # Four elements, which bfloat16 loads as a pair of words, are a whole vector.
+        assert codes["vector_accesses"] > compiled[DEFAULT_HADAMARD][1]["vector_accesses"]
+    else:
+        assert codes["paired_accesses"] > 0
     assert decoder["vector_accesses"] > 0
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
 
