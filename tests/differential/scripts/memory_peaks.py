@@ -20,6 +20,7 @@ from torch.distributed.fsdp import fully_shard
 DEVICE = int(os.environ["LOCAL_RANK"])
 LAYERS = 32
 STEPS = 3
+RATE = 5e-5  # low enough for local steps, which need more memory than the averaged gradients of a high rate
 SAMPLED = ("decent_opt/", "integrations/", "torch/serialization", "torch/distributed/checkpoint/", "safetensors/")
 
 
@@ -87,7 +88,7 @@ def own_loop(folder, engine, precision, width, peaks, resumes, uses_cpd=True):
             model = fully_shard(part, mesh=mesh["gpus"])
     else:
         model = nn.parallel.DistributedDataParallel(module)
-    optimizer = torch.optim.AdamW(module.parameters(), 3e-3, fused=precision != "fp32" or None)
+    optimizer = torch.optim.AdamW(module.parameters(), RATE, fused=precision != "fp32" or None)
     if uses_cpd:
         optimizer = decentralize(model, optimizer, algorithm="cpd", **({"mesh": mesh} if engine == "fsdp2" else {}))
     accumulates = precision == "accumulated"
@@ -138,7 +139,7 @@ def trainer_loop(folder, engine, precision, width, peaks, resumes):
     if engine == "fsdp2":
         config = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT", "transformer_layer_cls_to_wrap": "Linear"}
         options |= {"fsdp": True, "fsdp_config": config}
-    arguments = transformers.TrainingArguments(str(folder), learning_rate=3e-3, **options)
+    arguments = transformers.TrainingArguments(str(folder), learning_rate=RATE, **options)
     torch.manual_seed(0)
     data = [{"inputs": row, "labels": 0} for row in torch.randn(16, width)]
     model = Model(width, precision)
