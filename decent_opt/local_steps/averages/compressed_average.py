@@ -7,6 +7,7 @@ memory, and an accelerator holds the scratch memory of only one bucket.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,6 +26,7 @@ from decent_opt.replica.collectives import average_
 _BUCKET_BYTES = 2**25  # of all workers together, since a reducer holds the cells of all
 _LEAST_BUCKET_BYTES = 2**16
 _BUCKETS_PER_WORKER = 2  # at least, so that all reduce about equally much
+_MOST_EXACT = 1 / 8  # of the elements in one step, since each takes up to 8 bytes of host memory
 _CPU = torch.device("cpu")
 
 
@@ -84,8 +86,25 @@ class CompressedAverage:
         for bits in REFINEMENTS:
             refine = partial(GridAverage.refine, bits=bits)
             self._step(parts, refine, partial(GridAverage.combine_refined, bits=bits), GridAverage.apply_result)
-        self._step(parts, GridAverage.remaining, GridAverage.finish, GridAverage.apply_remaining, may_end=True)
+        self._finish(parts)
         return True
+
+    def _finish(self, parts: list[GridAverage]) -> None:
+        """Average the remaining elements exactly, in several steps if there are many.
+
+        Many remain before the first round with bf16 weights, most of which rounding leaves unchanged on all workers.
+        """
+        remaining = sum(part.count_remaining() for part in parts) / sum(part.bucket.numel for part in parts)
+        steps = math.ceil(remaining / _MOST_EXACT) or 1  # One receives the sizes that `_exchange` already expects.
+        for index in range(steps):
+            share = slice(index, None, steps)
+            self._step(
+                parts,
+                partial(GridAverage.remaining, share=share),
+                partial(GridAverage.finish, share=share),
+                partial(GridAverage.apply_remaining, share=share),
+                may_end=True,
+            )
 
     def _step(
         self,

@@ -13,7 +13,7 @@ bucket's reducer, computes it from messages of the others:
 A cell takes few bits because each worker has a hint R_k, an estimate of the average that is close to the others' hints.
 It sends x_k - R_k coarsely and the lowest bits of the cell, from which the reducer finds the cell near its own R, as in
 Moniqua (arXiv 2002.11787). Where a checksum shows that this has failed, step 4 applies. A bad hint thus only costs
-bits.
+bits. So does an element that is equal on all workers, unless it is 0 or its whole block is equal: it passes all steps.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ class GridAverage:
         self._added_bits = 0  # by the refinements so far
         self._open = Bits(0, b"", False)  # the elements of the next step 2 or 3
         self._unfinished: list[Bits] = []  # those of step 4
-        self._offsets = b""  # on the reducer: the others' cells minus its own, for the open elements
+        self._offsets: list[Bits] = []  # on the reducer: the others' cells minus its own, for the open elements
 
     # -- 1. plan -------------------------------------------------------------------------------------------------
 
@@ -191,7 +191,7 @@ class GridAverage:
         """Average where the finer cells differ."""
         self._added_bits += bits
         grid = self._grid()
-        coarse = from_bytes(self._offsets, torch.int16, self._device).int().view(len(messages), len(grid.places))
+        coarse = codes.decode_signed(self._offsets, self._device).view(len(messages), len(grid.places))
         offsets = torch.stack([codes.append_low_bits(*pair) for pair in zip(coarse, messages, strict=True)])
         offsets -= grid.cells.remainder(2**bits).int()
         return self._average(grid, offsets, torch.zeros_like(grid.places, dtype=torch.bool))
@@ -209,7 +209,7 @@ class GridAverage:
         # If the workers are much closer to each other than to their hints, the grid is too coarse for a good average.
         is_coarse = _blocks(spans).sum(1) < _LEAST_SPAN * _blocks(~unknown).sum(1)
         to_refine = ((spans == 0) | _per_element(is_coarse, len(spans))) & ~unknown
-        self._offsets = to_bytes(offsets.index_select(1, positions(to_refine)).short())
+        self._offsets = codes.encode_signed(offsets.index_select(1, positions(to_refine)).view(-1))
 
         # In half cells from the reducer's own grid line. The others count with the centers of their cells.
         *others, own = self._weights
@@ -237,23 +237,27 @@ class GridAverage:
 
     # -- 4. finish -----------------------------------------------------------------------------------------------
 
-    def remaining(self) -> bytes:
-        """Encode this worker's values where no grid has separated the workers."""
-        return to_bytes(self._read()[self._remaining_index()])
+    def count_remaining(self) -> int:
+        """Return the number of elements at which no grid has separated the workers. It is the same on all of them."""
+        return len(self._remaining_index(slice(None)))
 
-    def finish(self, messages: list[bytes]) -> list[bytes]:
+    def remaining(self, share: slice) -> bytes:
+        """Encode this worker's values of a share of these elements."""
+        return to_bytes(self._read()[self._remaining_index(share)])
+
+    def finish(self, messages: list[bytes], share: slice) -> list[bytes]:
         """Average these values."""
-        values = self._stack([*messages, self.remaining()], self._dtype)
+        values = self._stack([*messages, self.remaining(share)], self._dtype)
         shares = values.new_tensor(self._weights).div_(sum(self._weights))
         mean = to_bytes(values.mul(shares[:, None]).sum(0).clamp_(values.amin(0), values.amax(0)))
-        self.apply_remaining(mean)
+        self.apply_remaining(mean, share)
         return [mean] * len(messages)
 
-    def apply_remaining(self, mean: bytes) -> None:
+    def apply_remaining(self, mean: bytes, share: slice) -> None:
         """Write their average."""
         if mean:
             values = from_bytes(mean, self._dtype, self._device)
-            self.bucket.write(self._read().index_copy_(0, self._remaining_index(), values))
+            self.bucket.write(self._read().index_copy_(0, self._remaining_index(share), values))
 
     # -- helpers -------------------------------------------------------------------------------------------------
 
@@ -286,8 +290,9 @@ class GridAverage:
     def _subset(self, index: Tensor, is_chosen: Tensor) -> Bits:
         return Bits.of(is_chosen.new_zeros(self.bucket.numel).index_fill_(0, index[positions(is_chosen)], True))
 
-    def _remaining_index(self) -> Tensor:
-        return positions(reduce(torch.logical_or, (one.read(self._device) for one in (self._open, *self._unfinished))))
+    def _remaining_index(self, share: slice) -> Tensor:
+        masks = (one.read(self._device) for one in (self._open, *self._unfinished))
+        return positions(reduce(torch.logical_or, masks))[share]
 
     def _stack(self, rows: list[bytes], dtype: torch.dtype) -> Tensor:
         return torch.stack([from_bytes(row, dtype, self._device) for row in rows])

@@ -307,6 +307,35 @@ def test_the_round_trips_do_not_depend_on_the_number_of_buckets(monkeypatch, wor
     assert {count for n in (1, 20) for count in run_ranks(round_trips, workers, "loopback", (n,))} == {20}
 
 
+@pytest.mark.parametrize("workers", [2, 5])
+@pytest.mark.parametrize("kind", ["unchanged", "at a bound", "huge"])
+def test_elements_that_no_grid_separates_are_sent_a_byte_per_parameter_at_a_time(monkeypatch, workers, kind):
+    generator = torch.Generator().manual_seed(0)
+    start = 0.05 * torch.randn(2**17, generator=generator)
+    values = start + 1e-4 * torch.randn(workers, len(start), generator=generator)
+    is_special = torch.rand(len(start), generator=generator) < 0.9
+    if kind == "huge":
+        values[:, is_special] *= 1e20
+    else:
+        values[:, is_special] = start[is_special] if kind == "unchanged" else 0.01
+    exchange, sizes = CompressedAverage._exchange, []
+
+    def record(self, sends, *args):
+        sizes.append(sum(len(message) for messages in sends for message in messages.values()))
+        return exchange(self, sends, *args)
+
+    def run(rank):
+        result = values[rank].clone()
+        CompressedAverage(transport_of_this_rank()).run_([Hinted(result, None, [start])])
+        return result
+
+    monkeypatch.setattr(CompressedAverage, "_exchange", record)
+    results = run_ranks(run, workers, "loopback")
+    assert_within_range(results, [*values])
+    assert relative_error(results[0], [*values]) < 0.05
+    assert max(sizes) < len(start) < sum(sizes) / workers / 3
+
+
 @pytest.mark.parametrize(("lag", "most_bits"), [(0, 6), (3, 6.5)])
 def test_a_worker_with_outdated_hints_costs_little(lag, most_bits):
     def run(rank):
