@@ -12,7 +12,8 @@ from decent_opt.planner import memory
 from decent_opt.planner.job import BFLOAT16, Job
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `allreduce/sharded/held.py`
-AVERAGE_MESSAGES = 1.5  # bytes per parameter that a compressed average holds at once
+AVERAGE_MASKS = 0.5  # bytes per parameter in which a compressed average notes what is done
+AVERAGE_MESSAGES = 1.5  # bytes per parameter of its longest messages, sent and received, on very many hosts
 SLAB = 2**28  # bytes that are pinned at once, as in `collectives/memory.py`
 
 
@@ -60,7 +61,7 @@ def with_cpd(job: Job, shards: int) -> float:
     if job.uses_zero:  # DeepSpeed reads its master weights and moments at once.
         peak = (job.nbytes + memory.moments(job)) / shards
     elif job.trainer:
-        peak = own + AVERAGE_MESSAGES * held
+        peak = own + (AVERAGE_MASKS + AVERAGE_MESSAGES * (1 - 1 / job.hosts)) * held
     else:  # A rank that evaluates or saves alone also holds the average.
         peak = max(own, (job.gradient_bytes + job.nbytes) / job.gpus_per_host if shards == 1 else 0.0)
     return peak + memory.cpd_messages(job, held)
