@@ -12,8 +12,8 @@ from decent_opt.planner import memory
 from decent_opt.planner.job import BFLOAT16, Job
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `allreduce/sharded/held.py`
-AVERAGE_MASKS = 0.5  # bytes per parameter in which a compressed average notes what is done
-AVERAGE_MESSAGES = 1.5  # bytes per parameter of its longest messages, sent and received, on very many hosts
+AVERAGE_MASKS = 0.5  # bytes per parameter of a compressed average's four bit masks
+AVERAGE_MESSAGES = 1.5  # bytes per parameter of its 6-bit messages, sent and received, if all crossed the network
 SLAB = 2**28  # bytes that are pinned at once, as in `collectives/memory.py`
 
 

@@ -26,7 +26,7 @@ from decent_opt.replica.collectives import average_
 _BUCKET_BYTES = 2**25  # of all workers together, since a reducer holds the cells of all
 _LEAST_BUCKET_BYTES = 2**16
 _BUCKETS_PER_WORKER = 2  # at least, so that all reduce about equally much
-_MOST_EXACT = 1 / 8  # of the elements in one step, since each takes up to 8 bytes of host memory
+_MOST_EXACT = 1 / 8  # the share of all elements that is averaged exactly at once, at up to 8 host bytes each
 _CPU = torch.device("cpu")
 
 
@@ -95,7 +95,8 @@ class CompressedAverage:
         Many remain before the first round with bf16 weights, most of which rounding leaves unchanged on all workers.
         """
         remaining = sum(part.count_remaining() for part in parts) / sum(part.bucket.numel for part in parts)
-        steps = math.ceil(remaining / _MOST_EXACT) or 1  # One receives the sizes that `_exchange` already expects.
+        # Even if none remain, one step must complete the receive that the last `_exchange` has posted early.
+        steps = max(1, math.ceil(remaining / _MOST_EXACT))
         for index in range(steps):
             share = slice(index, None, steps)
             self._step(

@@ -13,7 +13,7 @@ bucket's reducer, computes it from messages of the others:
 A cell takes few bits because each worker has a hint R_k, an estimate of the average that is close to the others' hints.
 It sends x_k - R_k coarsely and the lowest bits of the cell, from which the reducer finds the cell near its own R, as in
 Moniqua (arXiv 2002.11787). Where a checksum shows that this has failed, step 4 applies. A bad hint thus only costs
-bits. So does an element that is equal on all workers, unless it is 0 or its whole block is equal: it passes all steps.
+bits. An element that is equal on all workers also reaches step 4, unless it is 0 or its whole block is equal.
 """
 
 from __future__ import annotations
@@ -248,8 +248,8 @@ class GridAverage:
     def finish(self, messages: list[bytes], share: slice) -> list[bytes]:
         """Average these values."""
         values = self._stack([*messages, self.remaining(share)], self._dtype)
-        shares = values.new_tensor(self._weights).div_(sum(self._weights))
-        mean = to_bytes(values.mul(shares[:, None]).sum(0).clamp_(values.amin(0), values.amax(0)))
+        weights = values.new_tensor(self._weights).div_(sum(self._weights))
+        mean = to_bytes(values.mul(weights[:, None]).sum(0).clamp_(values.amin(0), values.amax(0)))
         self.apply_remaining(mean, share)
         return [mean] * len(messages)
 
