@@ -11,6 +11,8 @@ from benchmarks.markdown import markdown, spread
 
 ENGINES = {
     "alone": "no network",
+    "one-process": "one process",
+    "half-batch": "one process, half of the batch",
     "ddp": "DDP",
     "bf16-hook": "DDP, bf16 hook",
     "powersgd": "DDP, PowerSGD of rank 4",
@@ -25,16 +27,14 @@ def tables(rows: Sequence[Row]) -> str:
     for setup in dict.fromkeys((row["device"], row["torch"]) for row in rows):
         own = [row for row in rows if (row["device"], row["torch"]) == setup]
         parts.append("{device}, torch {torch}, Triton {triton}, NCCL {nccl}".format(**own[0]))
-        for kind, table in (("link", _links), ("overhead", _overhead), ("codecs", _codecs)):
+        for kind, table in (("link", _links), ("loss", _loss), ("overhead", _overhead), ("codecs", _codecs)):
             if selected := [row for row in own if row["name"].startswith(kind)]:
                 parts.append(markdown(table(selected)))
     return "\n\n".join(parts)
 
 
 def _links(rows: Sequence[Row]) -> list[dict[str, str]]:
-    seeds_of = defaultdict(list)
-    for row in rows:
-        seeds_of[row["name"].rpartition(":")[0]].append(row)
+    seeds_of = _by_setup(rows)
     seconds = {name: [row["seconds_per_step"] for row in seeds] for name, seeds in seeds_of.items()}
     lines = []
     for name, seeds in seeds_of.items():
@@ -50,6 +50,26 @@ def _links(rows: Sequence[Row]) -> list[dict[str, str]]:
                 "Speed, of that without a network": f"{fmean(alone) / fmean(seconds[name]):.0%}" if alone else "",
                 "Bits per parameter": f"{fmean(row['bits_per_parameter'] for row in seeds):.1f}",
                 "Peak GPU memory (GB)": f"{max(row['peak_gpu_bytes'] for row in seeds) / 1e9:.1f}",
+            }
+        )
+    return lines
+
+
+def _loss(rows: Sequence[Row]) -> list[dict[str, str]]:
+    loss_of = {row["name"]: row["loss"] for row in rows}
+    lines = []
+    for name, seeds in _by_setup(rows).items():
+        _, model, engine, method = name.split(":")
+        oracles = [loss_of.get(row["name"].replace(name, f"loss:{model}:one-process:plain")) for row in seeds]
+        excess = [row["loss"] / oracle - 1 for row, oracle in zip(seeds, oracles, strict=True) if oracle]
+        lines.append(
+            {
+                "Model": model,
+                "Setup": _setup(engine, method),
+                "Tokens per step": f"{seeds[0]['tokens_per_step']:,}",
+                "Seeds": str(len(seeds)),
+                "Test loss": spread([row["loss"] for row in seeds], ".4f"),
+                "Over that of one process": spread(excess, "+.2%"),
             }
         )
     return lines
@@ -82,5 +102,16 @@ def _codecs(rows: Sequence[Row]) -> list[dict[str, str]]:
 def _setup(engine: str, method: str) -> str:
     if method == "plain":
         return ENGINES[engine]
-    algorithm, _, slices = method.partition("-")
-    return f"{ENGINES[engine]} + `{algorithm}`" + (f" at 1/{slices}" if slices else "")
+    algorithm, _, period = method.partition("-")
+    setup = f"{ENGINES[engine]} + `{algorithm}`"
+    if not period:
+        return setup
+    return f"{setup} at 1/{period}" if algorithm == "sparse" else f"{setup} with a period of {period}"
+
+
+def _by_setup(rows: Sequence[Row]) -> dict[str, list[Row]]:
+    """Group the rows whose names differ only in the seed."""
+    seeds_of = defaultdict(list)
+    for row in rows:
+        seeds_of[row["name"].rpartition(":")[0]].append(row)
+    return seeds_of

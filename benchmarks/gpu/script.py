@@ -1,17 +1,12 @@
-"""An ordinary script that trains a Llama with AdamW, and knows of decent-opt only under `--local-steps`.
-
-`links.py` starts it on emulated hosts. Rank 0 writes its measurements to `result.json` in the current folder.
-"""
+"""An ordinary script that trains a Llama with AdamW, and knows of decent-opt only under `--local-steps`."""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import time
 from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -21,6 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks.cluster import sent_by_this_host
+from benchmarks.gpu.hosts import wait_for_turn, write_result
 from benchmarks.gpu.models import MODELS
 
 Step = Callable[[Tensor], Tensor]
@@ -36,13 +32,13 @@ def main() -> None:
     parser.add_argument("--steps", type=int, required=True, help="the steps that are timed")
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--local-steps", action="store_true", help="call `decentralize`, as `cpd` requires")
+    parser.add_argument("--trace", help="the file for rank 0's profile of one more step")
     args = parser.parse_args()
     if args.engine == "zero3":
         import deepspeed  # It takes seconds, so it precedes the wait.
 
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # On CPUs, it would compile for minutes.
-    while not Path("go").exists():  # The previous job still has the GPU.
-        time.sleep(0.05)
+    wait_for_turn()
 
     device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
     dist.init_process_group("nccl" if device.type == "cuda" and args.engine != "alone" else "gloo")
@@ -73,8 +69,12 @@ def main() -> None:
         "seconds": [round(end - start, 3) for start, end in pairwise(ends)],
         "losses": [round(loss, 3) for loss in losses],
     }
-    if dist.get_rank() == 0:
-        Path("result.json").write_text(json.dumps(result), "utf-8")
+    write_result(result)
+    if args.trace:
+        with torch.profiler.profile() as profiler:
+            step(batches[0]).item()
+        if dist.get_rank() == 0:
+            profiler.export_chrome_trace(args.trace)
     dist.destroy_process_group()
 
 
