@@ -11,5 +11,6 @@ test with it. These variables adjust it:
     EMULATED_GPU_BROKEN=1             Decode gradients with the wrong sign, to check that tests notice a broken kernel.
     CUDA_VISIBLE_DEVICES=0,1          Set the number of devices. By default, each rank of a host has one.
 
-Tests use `checks.py` and `kernels.triton`. Importing this package imports nothing, since every Python process does so.
+Tests use `checks.py`, `machines.py` and `kernels.triton`. Importing this package imports nothing, since every Python
+process does so.
 """

@@ -12,9 +12,13 @@ import torch
 from emulated_gpu.build import native
 
 _CUDA = 1  # c10::DeviceType
+_OUT_OF_MEMORY = 2  # cudaErrorMemoryAllocation
+_registered: dict[int, int] = {}  # sizes by address
 _operators = torch.library.Library("aten", "IMPL")
 _resize = torch.UntypedStorage.resize_
 _gloo_allreduce = torch.distributed.ProcessGroupGloo.allreduce
+
+properties = SimpleNamespace(name="Emulated GPU", major=9, minor=0, multi_processor_count=132, is_integrated=0)
 
 
 class Stream(torch.Stream):
@@ -81,21 +85,23 @@ def install() -> None:
         "_cuda_emptyCache": _do_nothing,
         "_cuda_clearCublasWorkspaces": _do_nothing,
         "_cuda_ipc_collect": _do_nothing,
-        "_host_emptyCache": _do_nothing,
-        "_accelerator_emptyHostCache": _do_nothing,
+        "_host_emptyCache": module.empty_host_cache,
+        "_accelerator_emptyHostCache": module.empty_host_cache,
         "_nccl_version": lambda: 2 << 32 | 29 << 16 | 7,
         "_nccl_version_suffix": lambda: b"",
     }
     vars(torch._C).update(functions)
-    properties = SimpleNamespace(
-        name="Emulated GPU", total_memory=module.DEVICE_BYTES, major=9, minor=0, multi_processor_count=132
-    )
+    properties.total_memory = module.device_bytes()
     vars(torch.cuda).update(
         _initialized=True,
         _exchange_device=_exchange_device,
         _maybe_exchange_device=_exchange_device,
         _get_device_properties=lambda index: properties,
-        _cudart=SimpleNamespace(cudaMemGetInfo=torch._C._accelerator_getMemoryInfo),
+        _cudart=SimpleNamespace(
+            cudaMemGetInfo=torch._C._accelerator_getMemoryInfo,
+            cudaHostRegister=_register,
+            cudaHostUnregister=_unregister,
+        ),
         default_generators=tuple(map(module.default_generator, range(module.MAX_DEVICES))),
         device_count=lambda: module.device_count(),  # torch's would ask NVIDIA's driver, and cache the answer.
         Stream=Stream,
@@ -123,6 +129,20 @@ def _exchange_device(index: int) -> int:
     before = native().current_device()
     native().set_device(index)
     return before
+
+
+def _register(address: int, size: int, flags: int) -> int:
+    """Count memory against the limit of pinned memory. Its copies still behave like those of pageable memory."""
+    if not native().pin(size):
+        native().set_last_error(_OUT_OF_MEMORY)
+        return _OUT_OF_MEMORY
+    _registered[address] = size
+    return 0
+
+
+def _unregister(address: int) -> int:
+    native().unpin(_registered.pop(address))
+    return 0
 
 
 def _new_storage(cls: type, *arguments: Any, **options: Any) -> torch.UntypedStorage:

@@ -236,8 +236,12 @@ inline std::string race(const Origin& later, const std::string& where, const Acc
          earlier.origin->describe();
 }
 
+// What cudaGetLastError would return. A failed call of `cudart()` leaves it for the thread's next launch to raise.
+inline thread_local int last_error = 0;
+
 // Check and record a kernel or a copy.
 inline void launch(const std::string& name, int stream, const std::vector<Range>& ranges) {
+  TORCH_CHECK(!std::exchange(last_error, 0), "CUDA error: out of memory");
   auto origin = origin_of(name);
   std::set<std::string> findings;
   LOCK;

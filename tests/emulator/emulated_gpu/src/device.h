@@ -5,6 +5,8 @@
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <c10/core/CachingDeviceAllocator.h>
 
+#include <bit>
+
 #include "checker.h"
 
 namespace emulated {
@@ -18,6 +20,9 @@ constexpr int MAX_POLLS = 1000;
 inline thread_local c10::DeviceIndex current_device = 0;
 inline thread_local std::array<int, MAX_DEVICES> current_stream_ids{};
 inline std::atomic<int> sync_debug_mode = 0;
+inline std::atomic<size_t> device_bytes = DEVICE_BYTES;
+inline std::atomic<bool> is_integrated = false;  // Pinned memory then counts against `device_bytes`.
+inline std::atomic<size_t> pinnable_bytes = SIZE_MAX;
 
 // Unless the devices are listed, each rank of a host has its own, as under torchrun on a real one.
 inline c10::DeviceIndex device_count() {
@@ -167,11 +172,50 @@ inline void free_block(void* start) {
   free(start);
 }
 
+// Like torch's, it rounds sizes up to a power of two, and freed blocks stay pinned until `empty_cache`.
 struct PinnedAllocator final : c10::Allocator {
+  static inline size_t bytes = 0;
+  static inline std::map<size_t, size_t> unused_blocks;  // by size
+
+  // Count more pinned memory, unless it would exceed the machine's limit.
+  static bool pin(size_t size) {
+    LOCK;
+    if (bytes + size > pinnable_bytes) return false;
+    bytes += size;
+    return true;
+  }
+
+  static void unpin(size_t size) {
+    LOCK;
+    bytes -= size;
+  }
+
+  static void empty_cache() {
+    LOCK;
+    for (auto [size, number] : std::exchange(unused_blocks, {})) unpin(size * number);
+  }
+
   c10::DataPtr allocate(size_t size) override {
     if (!size) return {nullptr, c10::kCPU};
+    {
+      LOCK;
+      if (size_t& unused = unused_blocks[std::bit_ceil(size)]) {
+        unused--;
+      } else if (!pin(std::bit_ceil(size))) {
+        last_error = 0;  // torch's check reads it before it raises.
+        TORCH_CHECK(false, "CUDA error: out of memory");  // which is no OutOfMemoryError
+      }
+    }
     char* start = allocate_block(size, true);
-    return {start, start, free_block, c10::kCPU};
+    return {start, start, release, c10::kCPU};
+  }
+
+  static void release(void* start) {
+    {
+      LOCK;
+      unused_blocks[std::bit_ceil(state.blocks.at((char*)start).size)]++;
+    }
+    free_block(start);
   }
 
   void copy_data(void* target, const void* source, size_t size) const override { memcpy(target, source, size); }
@@ -183,6 +227,8 @@ struct DeviceAllocator final : c10::DeviceAllocator {
   c10::DataPtr allocate(size_t size) override {
     c10::Device device(c10::kCUDA, current_device);
     if (!size) return {nullptr, device};
+    size_t used = bytes[current_device].current + (is_integrated ? PinnedAllocator::bytes : 0);
+    TORCH_CHECK_WITH(OutOfMemoryError, used + size <= device_bytes, "CUDA out of memory. Tried to allocate ", size, " bytes.");
     char* start = allocate_block(size, false);
     LOCK;
     bytes[current_device].increase(size);
@@ -207,7 +253,7 @@ struct DeviceAllocator final : c10::DeviceAllocator {
   }
 
   std::pair<size_t, size_t> getMemoryInfo(c10::DeviceIndex device) override {
-    return {DEVICE_BYTES - bytes[device].current, DEVICE_BYTES};
+    return {device_bytes - bytes[device].current, device_bytes};
   }
 
   void copy_data(void* target, const void* source, size_t size) const override { memcpy(target, source, size); }

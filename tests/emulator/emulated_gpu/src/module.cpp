@@ -17,7 +17,6 @@ void bind_nccl(py::module_& module, const char* name) {
 
 PYBIND11_MODULE(_emulated_gpu, module) {
   module.attr("MAX_DEVICES") = MAX_DEVICES;
-  module.attr("DEVICE_BYTES") = DEVICE_BYTES;
   module.def("install", [] {
     install_device();
     install_operators();
@@ -35,6 +34,16 @@ PYBIND11_MODULE(_emulated_gpu, module) {
     return state.streams[index_of(stream)].priority;
   });
   module.def("resize_storage", &resize_storage);
+
+  module.def("device_bytes", [] { return device_bytes.load(); });
+  module.def("exchange_device_bytes", [](size_t size) { return device_bytes.exchange(size); });
+  module.def("exchange_pinnable_bytes", [](size_t size) { return pinnable_bytes.exchange(size); });
+  module.def("set_integrated", [](bool value) { is_integrated = value; });
+  module.def("pinned_bytes", [] { return PinnedAllocator::bytes; });
+  module.def("pin", &PinnedAllocator::pin);
+  module.def("unpin", &PinnedAllocator::unpin);
+  module.def("empty_host_cache", &PinnedAllocator::empty_cache);
+  module.def("set_last_error", [](int error) { last_error = error; });
 
   module.def("alias_on_cpu", &alias_on_cpu);
   module.def("is_pinned", [](const Tensor& tensor) { return emulated::is_pinned(tensor); });
