@@ -24,13 +24,14 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from decent_opt._pinned import release_pinned_memory
 from decent_opt.checkpoint.collect import SaveRequest, collect, collect_together, may_lose_peers, saving_ranks
 from decent_opt.checkpoint.disk_full import write_together
 from decent_opt.checkpoint.files import ALL_SAVED
 from decent_opt.checkpoint.mixture import own_is_wanted
 from decent_opt.checkpoint.storage import store
 from decent_opt.communication import DistributedTransport, Transport, connect
-from decent_opt.communication.host_copy import release_pinned_memory, return_freed_memory
+from decent_opt.communication.host_copy import return_freed_memory
 from decent_opt.local_steps.state.optimizer_state import HasState
 from decent_opt.replica.checksums import inner_tensors
 

@@ -17,6 +17,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import pinned_slab
 from decent_opt.collectives.host_claims import Claimed, open_claim
 from decent_opt.communication.hosts import host_name
 from decent_opt.config import DecentConfig
@@ -53,7 +54,7 @@ class MemoryPool:
         self.nbytes = 0
         self.device = torch.device("cpu")
         self.is_exhausted = False
-        self._slab: Tensor | None = None  # the unused end of the latest pinned allocation
+        self._slab: Tensor | None = None  # the unused end of the latest allocation for a GPU's values
         # What earlier models have cached counts as available, because all pools are charged against the budget.
         cached = sum(pool.nbytes for pool in pools if pool.device.type == "cpu")
         available = available_host_bytes()
@@ -77,7 +78,8 @@ class MemoryPool:
             slab_bytes = 1 << (max(nbytes, min(self.nbytes, _SLAB_BYTES)) - 1).bit_length()
             if not self._charge(slab_bytes):
                 return None
-            self._slab = torch.empty(slab_bytes, dtype=torch.uint8, device="cpu", pin_memory=True)
+            slab = pinned_slab(slab_bytes, spare_bytes=min(slab_bytes, _SLAB_BYTES))
+            self._slab = _unpinned(slab_bytes, torch.uint8, self.device) if slab is None else slab
         buffer = self._slab[:nbytes].view(dtype)
         self._slab = self._slab[nbytes + -nbytes % _ALIGNMENT :]
         return buffer

@@ -14,6 +14,8 @@ from functools import cache
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import host_empty
+
 _HIGH_PRIORITY = -1
 
 
@@ -57,8 +59,8 @@ def uploads(device: torch.device) -> torch.cuda.Stream:
 
 
 def host_buffer(like: Tensor) -> Tensor:
-    """Allocate a host buffer for a copy of a tensor. It is pinned for CUDA, since pageable copies block the host."""
-    return torch.empty(like.shape, dtype=like.dtype, device="cpu", pin_memory=like.device.type == "cuda")
+    """Allocate a host buffer for a copy of a tensor."""
+    return host_empty(like.shape, like.dtype, like.device)
 
 
 def to_device(source: Tensor, target: Tensor) -> None:
@@ -75,13 +77,6 @@ def wait_for_copies(device: torch.device) -> None:
     """Make the current stream wait for the upload stream, without blocking the host."""
     if device.type == "cuda":
         torch.cuda.current_stream(device).wait_stream(uploads(device))
-
-
-def release_pinned_memory() -> None:
-    """Return the unused blocks of torch's cache of pinned memory to the system, if this version of torch can."""
-    empty_cache = getattr(torch.accelerator, "empty_host_cache", None) or getattr(torch._C, "_host_emptyCache", None)
-    if empty_cache is not None and torch.cuda.is_initialized():
-        empty_cache()
 
 
 def return_freed_memory() -> None:

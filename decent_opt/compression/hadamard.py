@@ -14,6 +14,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import uploaded
 from decent_opt.compression import hadamard_reference as reference
 from decent_opt.compression.base import wide
 from decent_opt.compression.tiles import Matrix, Tile, tiles_of
@@ -57,10 +58,7 @@ class MessageLayout:
         key = device, gpu.current_stream(device)
         if key not in self._tables:
             rows = [(*tile, start) for tile, start in zip(self.tiles, self.starts, strict=False)]
-            table = torch.tensor(rows, dtype=torch.int64, device="cpu")
-            if device.type == "cuda":
-                table = table.pin_memory()  # or the copy would block the host
-            self._tables[key] = table.to(device, non_blocking=True)
+            self._tables[key] = uploaded(torch.tensor(rows, dtype=torch.int64, device="cpu"), device)
         return self._tables[key]
 
 
@@ -140,8 +138,15 @@ class _SelfTest:
     dtype: torch.dtype
 
     def __call__(self, device: torch.device) -> bool:
-        # An aligned tile and a narrow one, a vector, and a wide tile that is not aligned: all paths of the kernels.
-        matrices = [Matrix(0, 20, 296), Matrix(5920, 1, 7), Matrix(5927, 3, 256)]
+        # All paths of the kernels: an aligned tile and a narrow one, a vector, a wide tile that is not aligned, a
+        # scalar, and an aligned tile with infinities.
+        matrices = [
+            Matrix(0, 20, 296),
+            Matrix(5920, 1, 7),
+            Matrix(5927, 3, 256),
+            Matrix(6695, 1, 1),
+            Matrix(6696, 2, 256),
+        ]
         layout = MessageLayout([tile for matrix in matrices for tile in tiles_of(matrix)], self.bits, self.dtype)
         table = layout.table(device)
         levels = reference.LEVELS[self.bits]
@@ -149,6 +154,8 @@ class _SelfTest:
         # Masks in every tile, lists of 1, 2 and 5 zeros, and a sparse block.
         for zeros in ((1, 290, 2), (6000, 6190, 3), (600, 601), (900, 902), (1200, 1205), (1480, 1730)):
             inputs[:, slice(*zeros)] = 0
+        inputs[0, 6700] = torch.inf
+        inputs[2, 7000:7020] = -torch.inf
         buffers = inputs.to(device, copy=True)
         messages = buffers.new_zeros(3, layout.nbytes, dtype=torch.uint8)
         torch_messages = inputs.new_empty(messages.shape, dtype=torch.uint8)
@@ -161,10 +168,13 @@ class _SelfTest:
         decode_mean_in_torch(messages.cpu(), layout, decoded)
         decode_mean_in_torch(torch_messages, layout, expected)
         # Encoders round differently, which moves a few codes to a neighboring level. Other seeds would move all.
-        difference = (decoded.float() - expected.float()).norm()
-        quantization_error = (expected.float() - inputs.float().mean(0)).norm()
-        keeps_zeros = not decoded[(inputs == 0).all(0)].any()
-        return torch.equal(buffers[0].cpu(), decoded) and keeps_zeros and bool(difference < 0.3 * quantization_error)
+        mean = inputs.float().mean(0)
+        is_finite = mean.isfinite()
+        difference = (decoded.float() - expected.float())[is_finite].norm()
+        quantization_error = (expected.float() - mean)[is_finite].norm()
+        is_exact = (inputs == 0).all(0) | ~is_finite
+        are_equal = torch.equal(buffers[0].cpu(), decoded) and torch.equal(decoded[is_exact].float(), mean[is_exact])
+        return are_equal and bool(difference < 0.3 * quantization_error)
 
 
 def _batches(buffer: Tensor, layout: MessageLayout) -> Iterator[tuple[Tile, list[Tensor], list[slice]]]:

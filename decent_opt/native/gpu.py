@@ -20,6 +20,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import uploaded
 from decent_opt.native.cpu import check_lengths
 
 logger = logging.getLogger(__name__)
@@ -105,8 +106,7 @@ def table(numbers: tuple[float, ...], dtype: torch.dtype, device: torch.device, 
 
 def upload(numbers: Sequence[float], dtype: torch.dtype, device: torch.device) -> Tensor:
     """Return a new device tensor of numbers, without blocking the host."""
-    host = torch.empty(len(numbers), dtype=dtype, device="cpu", pin_memory=device.type == "cuda")
-    return host.copy_(torch.tensor(numbers, dtype=dtype, device="cpu")).to(device, non_blocking=True)
+    return uploaded(torch.tensor(numbers, dtype=dtype, device="cpu"), device)
 
 
 def random(rows: int, columns: int, device: torch.device) -> Tensor:

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import host_empty
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.transfers import PeerMessages, Steps, by_peer, places_in
 from decent_opt.communication import DistributedTransport, Traffic, Transport
@@ -108,8 +109,8 @@ class LateTransfers:
 
 
 def _host_buffer(parts: list[Tensor]) -> Tensor:
-    is_pinned = any(part.is_cuda for part in parts)
-    return torch.empty(sum(map(len, parts)), dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+    device = next((part.device for part in parts if part.is_cuda), torch.device("cpu"))
+    return host_empty([sum(map(len, parts))], torch.uint8, device)
 
 
 def _sizes(messages: dict[int, list[Tensor]]) -> dict[int, int]:

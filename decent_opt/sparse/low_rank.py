@@ -14,6 +14,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import uploaded
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import shares
 from decent_opt.config.shares import MAX_RANK
@@ -30,7 +31,7 @@ def first_basis(matrix: Matrix, device: torch.device) -> Tensor:
     generator = torch.Generator().manual_seed(0)
     basis = torch.randn(matrix.columns, rank_of(matrix), generator=generator, dtype=torch.float32, device="cpu")
     basis = torch.cat([basis.T, basis.new_zeros(MAX_RANK - rank_of(matrix), matrix.columns)]).contiguous()
-    return (basis.pin_memory() if device.type == "cuda" else basis).to(device, non_blocking=True)
+    return uploaded(basis, device)
 
 
 def left_factor(sketch: Tensor) -> Tensor:

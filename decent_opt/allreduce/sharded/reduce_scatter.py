@@ -28,6 +28,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 
+from decent_opt._pinned import host_empty
 from decent_opt.allreduce.sharded.group import Operation, ShardGroup
 from decent_opt.allreduce.sharded.held import HeldSums, Terms
 from decent_opt.allreduce.sharded.host import stages
@@ -201,8 +202,7 @@ class QuantizedReduceScatter:
             received = []
             for outgoing, sender, incoming, _ in schedule.exchanges:
                 if incoming is not None:
-                    is_pinned = self._device.type == "cuda"
-                    message = torch.empty(incoming.nbytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+                    message = host_empty([incoming.nbytes], torch.uint8, self._device)
                     outbox.receive(sender, message)
                     received.append((incoming, message))
                 for batch in outgoing:
