@@ -10,13 +10,17 @@ A tile G is encoded in five steps:
 
 The receiver computes (random signs * inverse Hadamard(S k)) c r, and restores the zeros. Steps 2 to 4 are EDEN (arXiv
 2108.08842), whose scale S makes the estimate unbiased. Step 1 keeps the error of outlier features out of the other
-columns. Rows below 1e-30 count as zero. An inf or NaN turns its whole tile into NaN.
+columns. Rows below 1e-30 count as zero.
 
 Every zero is decoded as zero, or Adam would amplify the noise in a masked gradient to full steps. Zero rows and columns
 have a scale of zero. For its other zeros, a block takes a *record* of 1, 2, 8 or 32 bytes from the lowest bits of its
 first codes, whose remaining bits select a level of the next coarser quantizer. A record of up to 8 bytes lists the
 positions in ascending order and repeats the last; one of 32 bytes is a mask. Short records keep the accidental zeros in
 sums of bfloat16 values cheap.
+
+An inf or NaN is encoded as a zero, so it does not affect its neighbors. Its block's record then names the non-finite
+elements instead of the zeros, which get noise like any other value. The receiver restores them as inf or -inf if all of
+the block's are the same, and otherwise as NaN.
 
 EDEN needs a z that is about normal, which a few nonzeros do not give. Before step 2, the encoder therefore fills the
 zeros of a sparse block with a ramp, which the random signs turn into noise, and which the receiver discards. A
@@ -25,8 +29,9 @@ constant would confine z to a coarse lattice.
 A quantized tile's bytes, little-endian and zero-padded to a multiple of 16:
 
     codes           `bits` bits per element, lowest bits first; the highest bit of a code is its sign
-    seed            uint32, of the random signs
-    block scales    bfloat16, S / 256; with a record, the sign bit is set and the two lowest bits index `RECORD_BYTES`
+    seed            uint32, of the random signs; the highest bit says whether the tile has an inf or NaN
+    block scales    bfloat16, S / 256; with a record, the sign bit is set and the two lowest bits index `RECORD_BYTES`;
+                    if the tile has an inf or NaN, the next two give the value of the named elements: 0, inf, -inf, NaN
     column scales   bfloat16
     row scales      bfloat16; absent if the tile has 256 columns, where a block is a row and its scale includes r
 
@@ -80,8 +85,12 @@ def encode(tiles: Tensor, bits: int, sender: int) -> Tensor:
     plain checkpoint resumes bit-exactly, and they differ between senders, so the errors of equal gradients average out.
     """
     count, _, columns = tiles.shape
+    nonfinite = ~_blocks(tiles).isfinite()
+    has_nonfinite = nonfinite.flatten(1).any(1).view(count, 1, 1)
+    named_values = _named_values(_blocks(tiles), nonfinite)
+    tiles = tiles.nan_to_num(0, 0, 0)
     row_max = tiles.abs().amax(2, keepdim=True)
-    seeds = _seeds(row_max.view(count, -1), sender)
+    seeds = _seeds(row_max.view(count, -1), sender) | (has_nonfinite.view(-1).long() << 31)
 
     # 1. Dividing by the maximum first keeps the squares within float32's range. The second pass repairs the row
     # scales, which an outlier column dominates in the first.
@@ -95,6 +104,7 @@ def encode(tiles: Tensor, bits: int, sender: int) -> Tensor:
     column_scales = _rounded(_rms(scaled, 1, column_counts))
     scaled = scaled * _reciprocal(column_scales)
     zeros = _blocks((scaled == 0) & (row_scales > 0) & (column_scales > 0))
+    zeros = torch.where(named_values > 0, nonfinite, zeros)
     zero_counts = zeros.sum(2, keepdim=True)
 
     # 2.
@@ -126,11 +136,11 @@ def encode(tiles: Tensor, bits: int, sender: int) -> Tensor:
     block_scales = energy * _reciprocal((size * levels).sum(2, keepdim=True)) / BLOCK
     if columns == BLOCK:
         block_scales = block_scales * row_scales
-    # Only 5 bits of the mantissa remain beside the kind of record. Rounding at random keeps the estimate unbiased.
-    shortened = (block_scales.view(torch.int32) + (seeds.view(-1, 1, 1) & 0x3FFFF)) >> 18 << 2
-    scale_words = torch.where(
-        has_record, (shortened + kinds - 0x8000).short(), block_scales.bfloat16().view(torch.int16)
-    )
+    # Only 5 or 3 bits of the mantissa remain beside a record's fields. Rounding at random keeps the estimate unbiased.
+    dropped = torch.where(has_nonfinite, 0xFFFFF, 0x3FFFF)
+    shortened = ((block_scales.view(torch.int32) + (seeds.view(-1, 1, 1) & dropped)) & ~dropped) >> 16
+    marked = (shortened + 4 * named_values + kinds - 0x8000).short()
+    scale_words = torch.where(has_record, marked, block_scales.bfloat16().view(torch.int16))
 
     fields = [_pack(codes, bits), seeds.int(), scale_words, column_scales.bfloat16()]
     if columns < BLOCK:
@@ -148,20 +158,24 @@ def decode(encoded: Tensor, rows: int, columns: int, bits: int) -> Tensor:
     scale_words = _read(block_scales, torch.int16).view(count, -1, 1)
     has_record = scale_words < 0
     levels = _levels(index, LEVELS[bits])
-    factors = _signs(_read(seeds, torch.int32).long() & _WORD)
+    seeds = _read(seeds, torch.int32)
+    factors = _signs(seeds.long() & _WORD)
+    restored = None
     if _may_be_any(has_record):
         lengths = _record_bytes(has_record, scale_words & 3)
         levels = torch.where(_in_record(lengths), _levels(index >> 1, COARSE_LEVELS[bits]), levels)
-        factors = torch.where(_read_records(index & 1, lengths), 0, factors)
-        scale_words = torch.where(has_record, scale_words & 0x7FFC, scale_words)
+        is_named = _read_records(index & 1, lengths)
+        factors = torch.where(is_named, 0, factors)
+        named_values = (scale_words >> 2 & 3) * (has_record & (seeds.view(count, 1, 1) < 0))
+        restored = torch.where(is_named, _infinity(named_values & 1) - _infinity(named_values & 2), 0)
+        scale_words = torch.where(has_record, (scale_words & 0x7FFC) - 4 * named_values, scale_words)
 
     blocks = _hadamard(torch.where(codes >= sign_bit, -levels, levels)) * factors
     blocks = blocks * scale_words.view(torch.bfloat16).float()
-    tiles = blocks.view(count, -1)[:, : rows * columns].reshape(count, rows, columns)
-    tiles = tiles * _read(column_scales, torch.bfloat16).float().view(count, 1, columns)
+    tiles = _tiles(blocks, rows, columns) * _read(column_scales, torch.bfloat16).float().view(count, 1, columns)
     if columns < BLOCK:
         tiles = tiles * _read(row_scales, torch.bfloat16).float().view(count, rows, 1)
-    return tiles
+    return tiles if restored is None else tiles + _tiles(restored, rows, columns)
 
 
 def _field_bytes(rows: int, columns: int, bits: int) -> list[int]:
@@ -189,6 +203,21 @@ def _rounded(scales: Tensor) -> Tensor:
 
 def _blocks(tiles: Tensor) -> Tensor:
     return pad(tiles.flatten(1), (0, -tiles[0].numel() % BLOCK)).view(len(tiles), -1, BLOCK)
+
+
+def _tiles(blocks: Tensor, rows: int, columns: int) -> Tensor:
+    return blocks.flatten(1)[:, : rows * columns].reshape(-1, rows, columns)
+
+
+def _named_values(blocks: Tensor, nonfinite: Tensor) -> Tensor:
+    """Return for each block 0 if it is finite, 1 or 2 if its other elements are all inf or all -inf, and else 3."""
+    is_positive = (nonfinite & ~blocks.isneginf()).any(2, keepdim=True)
+    is_negative = (nonfinite & ~blocks.isposinf()).any(2, keepdim=True)
+    return is_positive + 2 * is_negative
+
+
+def _infinity(flags: Tensor) -> Tensor:
+    return torch.zeros_like(flags, dtype=torch.float32).masked_fill_(flags != 0, torch.inf)
 
 
 def _filling(blocks: Tensor) -> Tensor:
@@ -264,9 +293,9 @@ def _hash(words: Tensor) -> Tensor:
 
 
 def _seeds(row_max: Tensor, sender: int) -> Tensor:
-    """Return one seed per tile. Maxima need no rounding, so all implementations find the same seeds."""
+    """Return a seed of 31 bits per tile. Maxima need no rounding, so all implementations find the same seeds."""
     rows = torch.arange(row_max.shape[1], device=row_max.device)
-    return _hash(_hash(row_max.view(torch.int32) + rows).sum(1) + sender * _GOLDEN)
+    return _hash(_hash(row_max.view(torch.int32) + rows).sum(1) + sender * _GOLDEN) >> 1
 
 
 def _signs(seeds: Tensor) -> Tensor:

@@ -10,6 +10,8 @@
 #define SPARSE 64
 #define UNIT 46.5f
 #define GOLDEN 0x9E3779B9u
+#define HAS_NONFINITE 0x80000000u /* in a seed */
+#define INFINITY_BITS 0x7F800000u
 
 typedef struct { int64_t offset, rows, columns, stride, quantized, start; } Tile;
 typedef uint32_t Unsigned __attribute__((vector_size(4 * LANES)));
@@ -21,6 +23,7 @@ static const float LEVELS[3][8] = {{21, 70}, {11, 35, 62, 100}, {6, 18, 31, 44, 
 /* Every level appears twice, because the lowest bit of the index belongs to the record. */
 static const float COARSE_LEVELS[3][8] = {{37, 37}, {21, 21, 70, 70}, {11, 11, 35, 35, 62, 62, 100, 100}};
 static const int RECORD_BYTES[4] = {1, 2, 8, GROUPS};
+static const float NAMED_VALUES[4] = {0, INFINITY, -INFINITY, NAN};
 
 static Fields fields_of(const Tile *tile, int bits, uint8_t *message) {
     Fields f;
@@ -143,26 +146,38 @@ INLINE void prefetch_row(const void *buffer, int is_bfloat16, const Tile *tile, 
 
 /* -- encoding ----------------------------------------------------------------------------------------------------- */
 
+/* Returns the bits of the largest magnitude in a row, and whether it has a zero. */
+INLINE uint32_t scan_row(const float *row, int64_t columns, int *has_zero) {
+    uint32_t largest = 0, smallest = INT32_MAX;
+    for (int64_t j = 0; j < columns; j++) {
+        uint32_t size = bits_of(row[j]) & INT32_MAX;
+        largest = size > largest ? size : largest;
+        smallest = size < smallest ? size : smallest;
+    }
+    *has_zero = !smallest;
+    return largest;
+}
+
 /* Step 1: leaves G / (r c) in x, counts the zeros of each row, and returns the seed. */
 static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile, uint32_t sender, float *restrict x,
                           int *restrict row_zeros, float *restrict row_scales, float *restrict column_scales) {
     int64_t rows = tile->rows, columns = tile->columns;
     float row_max[TILE], squares[TILE] = {0}, factors[TILE];
     int column_zeros[TILE] = {0};
-    uint32_t digest = 0;
+    uint32_t digest = 0, has_nonfinite = 0;
 
     for (int64_t i = 0; i < rows; i++) {
         float *row = x + i * columns;
         prefetch_row(buffer, is_bfloat16, tile, i + 2);
         read_row(buffer, is_bfloat16, tile, i, row);
-        uint32_t largest = 0, smallest = INT32_MAX;
-        for (int64_t j = 0; j < columns; j++) {
-            uint32_t size = bits_of(row[j]) & INT32_MAX;
-            largest = size > largest ? size : largest;
-            smallest = size < smallest ? size : smallest;
+        int has_zero, zeros = 0;
+        uint32_t largest = scan_row(row, columns, &has_zero);
+        if (largest >= INFINITY_BITS) {
+            for (int64_t j = 0; j < columns; j++) row[j] = (bits_of(row[j]) & INT32_MAX) < INFINITY_BITS ? row[j] : 0;
+            largest = scan_row(row, columns, &has_zero);
+            has_nonfinite = HAS_NONFINITE;
         }
-        int zeros = 0;
-        if (!smallest)
+        if (has_zero)
             for (int64_t j = 0; j < columns; j++) {
                 zeros += row[j] == 0;
                 column_zeros[j] += row[j] == 0;
@@ -198,7 +213,25 @@ static uint32_t normalize(const void *buffer, int is_bfloat16, const Tile *tile,
     }
     for (int64_t i = 0; i < rows; i++)
         for (int64_t j = 0; j < columns; j++) x[i * columns + j] *= factors[j];
-    return hash(digest + sender * GOLDEN);
+    return hash(digest + sender * GOLDEN) >> 1 | has_nonfinite;
+}
+
+/* Marks the non-finite elements of the block at element `start`, and returns their number. */
+static int find_nonfinite(const void *buffer, int is_bfloat16, const Tile *tile, int start, uint8_t *restrict marks,
+                          int *named_value) {
+    int columns = tile->columns, count = 0, i = start / columns, j = start % columns;
+    memset(marks, 0, TILE);
+    for (int at = 0; at < TILE && i < tile->rows; at++) {
+        int64_t place = tile->offset + i * tile->stride + j;
+        uint32_t word = is_bfloat16 ? (uint32_t)((const uint16_t *)buffer)[place] << 16 : ((const uint32_t *)buffer)[place];
+        if ((word & INT32_MAX) >= INFINITY_BITS) {
+            *named_value |= (word & INT32_MAX) > INFINITY_BITS ? 3 : 1 + (word >> 31);
+            marks[at] = 1;
+            count++;
+        }
+        if (++j == columns) j = 0, i++;
+    }
+    return count;
 }
 
 /* Marks the zeros of the block at element `start` that lie outside zero rows and columns, and returns their number. */
@@ -302,7 +335,9 @@ INLINE uint8_t *encode_tile(const void *buffer, int is_bfloat16, const Tile *til
     for (int64_t b = 0; b < f.blocks; b++) {
         uint8_t zeros[TILE];
         uint32_t record[GROUPS];
-        int count = tile_zeros ? find_zeros(x, b * TILE, tile, row_zeros, row_scales, column_scales, zeros) : 0;
+        int count = 0, named_value = 0;
+        if (seed & HAS_NONFINITE) count = find_nonfinite(buffer, is_bfloat16, tile, b * TILE, zeros, &named_value);
+        if (tile_zeros && !count) count = find_zeros(x, b * TILE, tile, row_zeros, row_scales, column_scales, zeros);
         int kind = (count > RECORD_BYTES[0]) + (count > RECORD_BYTES[1]) + (count > RECORD_BYTES[2]);
         int length = count ? RECORD_BYTES[kind] : 0;
         write_record(zeros, length, bits, record);
@@ -310,7 +345,9 @@ INLINE uint8_t *encode_tile(const void *buffer, int is_bfloat16, const Tile *til
 
         float scale = encode_block(x + b * TILE, signs, record, length, bits, f.codes + b * GROUPS * bits);
         if (tile->columns == TILE) scale *= row_scales[b];
-        if (count) ((uint16_t *)f.block_scales)[b] = 0x8000 | (bits_of(scale) + (seed & 0x3FFFF)) >> 18 << 2 | kind;
+        uint32_t dropped = seed & HAS_NONFINITE ? 0xFFFFF : 0x3FFFF;
+        uint32_t shortened = ((bits_of(scale) + (seed & dropped)) & ~dropped) >> 16;
+        if (count) ((uint16_t *)f.block_scales)[b] = 0x8000 | shortened | named_value << 2 | kind;
         else write_scale(f.block_scales, b, scale);
     }
     memcpy(f.seed, &seed, 4);
@@ -363,6 +400,15 @@ INLINE void restore_zeros(const uint8_t *codes, int length, const int bits, Lane
         }
 }
 
+/* Adds an inf or NaN to the elements of a block that its record names. */
+static void add_nonfinite(const uint8_t *codes, int length, int bits, float value, float *total) {
+    Lanes others[VECTORS];
+    for (int v = 0; v < VECTORS; v++) others[v] = all(1);
+    restore_zeros(codes, length, bits, others);
+    for (int i = 0; i < TILE; i++)
+        if (!others[i / LANES][i % LANES]) total[i] += value;
+}
+
 /* Adds one sender's tile to `total`. */
 INLINE void add_tile(const Tile *tile, const int bits, uint8_t *message, float *restrict total) {
     Fields f = fields_of(tile, bits, message);
@@ -384,7 +430,10 @@ INLINE void add_tile(const Tile *tile, const int bits, uint8_t *message, float *
         hadamard(block);
         restore_zeros(codes, length, bits, block);
 
-        float scale = from_bfloat16(length ? scale_word & 0x7FFC : scale_word);
+        int named_value = length && seed & HAS_NONFINITE ? scale_word >> 2 & 3 : 0;
+        if (named_value) add_nonfinite(codes, length, bits, NAMED_VALUES[named_value], total + b * TILE);
+
+        float scale = from_bfloat16(length ? (scale_word & 0x7FFC) - 4 * named_value : scale_word);
         for (int64_t i = 0, at = row; columns < TILE && i < TILE; at++)
             for (int64_t stop = (at - row + 1) * columns - column; i < stop; i++)
                 row_scales[i] = at < tile->rows ? read_scale(f.row_scales, at) : 0;

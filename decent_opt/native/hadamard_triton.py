@@ -2,7 +2,8 @@
 
 Programs (i, ...) work on the tile in row i of a table; see `MessageLayout.table`. Tiles that have 256 columns and
 aligned rows take a path with vector loads and without divisions. The others are decoded one block at a time, because
-a kernel gets the registers of its hungriest path.
+a kernel gets the registers of its hungriest path. Only that general path handles an inf or NaN, and the other one
+leaves such tiles to it.
 
 Instructions limit these kernels, not memory. A program of `quantize` or `decode_mean` is therefore one warp, which
 needs no barriers, and sees a block as 32 *words* of 8 elements. A word's codes fit one integer, and records of zeros
@@ -26,6 +27,8 @@ SPARSE = tl.constexpr(64)
 GOLDEN = tl.constexpr(0x9E3779B9)
 RECORD_BYTES = tl.constexpr(0x20_08_02_01)  # the length of each kind of record of zeros, one per byte
 LONGEST_LIST = tl.constexpr(8)  # a longer record is a mask
+INFINITY_BITS = tl.constexpr(0x7F800000)
+NAMED_VALUES = tl.constexpr(0x7FC0_FF80_7F80_0000)  # 0, inf, -inf and NaN in bfloat16
 
 
 # -- encoding: the scales ------------------------------------------------------------------------------------------
@@ -38,31 +41,45 @@ def write_scales(
     """Run step 1 for one tile per program, and leave its scales and its seed in the message for `quantize`."""
     tile, rows, columns, stride, quantized, start = _read_table(buffer, table)
     if quantized:
-        if _is_aligned(tile, columns, stride):
-            _write_scales(_aligned(tile), rows, TILE, _aligned_stride(stride), message + start, sender, BITS)
-        else:
-            _write_scales(tile, rows, columns, stride, message + start, sender, BITS)
+        encoded = message + start
+        is_general = ~_is_aligned(tile, columns, stride)
+        if not is_general:
+            is_general = _write_scales(
+                _aligned(tile), rows, TILE, _aligned_stride(stride), encoded, sender, BITS, False
+            )
+        if is_general:
+            tl.debug_barrier()  # Other threads may have written the same scales above.
+            _write_scales(tile, rows, columns, stride, encoded, sender, BITS, True)
 
 
 @triton.jit
 def _write_scales(
     tile: tl.tensor, rows: tl.tensor, columns: tl.tensor, stride: tl.tensor, encoded: tl.tensor, sender: tl.tensor,
-    BITS: tl.constexpr,
-) -> None:  # fmt: skip
-    """A tile does not fit in registers, so it is read twice. Tensors have the shape (strips, rows, columns)."""
+    BITS: tl.constexpr, IS_GENERAL: tl.constexpr,
+) -> tl.tensor:  # fmt: skip
+    """Return whether the tile has an inf or NaN, with which the scales are right only if `IS_GENERAL`.
+
+    A tile does not fit in registers, so it is read twice. Tensors have the shape (strips, rows, columns).
+    """
     _, seed, _, column_scales, row_scales, end = _fields(encoded, rows, columns, BITS)
     hashes = tl.zeros((1, ROWS, 1), tl.uint32)
+    is_finite = tl.full((1, ROWS, 1), True, tl.int1)
     nonzeros = tl.zeros((TILE // STRIP, ROWS, STRIP), tl.float32)
     squares = tl.zeros((TILE // STRIP, ROWS, STRIP), tl.float32)
     for first in range(0, rows, ROWS):
         row = first + tl.arange(0, ROWS)[None, :, None]
         values = _load_strips(tile, first, rows, columns, stride)
         row_max = _row_max(values)
+        is_finite &= _is_finite(row_max)
+        if IS_GENERAL:
+            values = tl.where(_is_finite(values), values, 0.0)
+            row_max = _row_max(values)
         hashes += tl.where(row < rows, _hash(row_max.to(tl.uint32, bitcast=True) + row.to(tl.uint32)), 0)
         bounded = values * _reciprocal(row_max)
         squares += bounded * bounded
         nonzeros += (values != 0).to(tl.float32)
-    tl.store(seed, _hash(tl.sum(hashes) + sender.to(tl.uint32) * GOLDEN))
+    has_nonfinite = tl.max((~is_finite).to(tl.uint32))
+    tl.store(seed, (_hash(tl.sum(hashes) + sender.to(tl.uint32) * GOLDEN) >> 1) | (has_nonfinite << 31))
     column_counts = tl.maximum(tl.sum(nonzeros, 1, keep_dims=True), 1.0)
     column_factors = _reciprocal(tl.sqrt(tl.sum(squares, 1, keep_dims=True) / column_counts))
 
@@ -70,6 +87,8 @@ def _write_scales(
     for first in range(0, rows, ROWS):
         row = first + tl.arange(0, ROWS)[None, :, None]
         values = _load_strips(tile, first, rows, columns, stride)
+        if IS_GENERAL:
+            values = tl.where(_is_finite(values), values, 0.0)
         row_max = _row_max(values)
         balanced = values * _reciprocal(row_max) * column_factors
         row_counts = tl.maximum(_row_sum((values != 0).to(tl.float32)), 1.0)
@@ -84,6 +103,7 @@ def _write_scales(
     # Padding must not leak the contents of memory to the network.
     padding = tl.arange(0, 8)
     tl.store(end + padding, 0, 2 * padding < (-end.to(tl.int64) & 15))
+    return has_nonfinite != 0
 
 
 @triton.jit
@@ -127,7 +147,7 @@ def quantize(
     if not quantized:
         for first in range(begin, end, 2):
             _copy_unquantized(tile, columns, first, encoded)
-    elif _is_aligned(tile, columns, stride):
+    elif _is_aligned(tile, columns, stride) & ~_has_nonfinite(tl.load(seed_field)):
         aligned_column = _word_order(4)
         scales = _load_scales(column_scales + aligned_column, aligned_column < TILE)
         factors = _as_words(_reciprocal(scales) * _signs(tl.load(seed_field), aligned_column), 4)
@@ -140,10 +160,10 @@ def quantize(
             row_factors = _reciprocal(_load_scales(row_scales + block, block < rows))
             scaled = values * row_factors * factors
             zeros = tl.where(row_factors != 0, _mask(scaled == 0) & has_scale, 0)
-            _quantize_blocks(scaled, zeros, first, rows, TILE, encoded, BITS, LEVELS, COARSE)
+            _quantize_blocks(scaled, zeros, 0, first, rows, TILE, encoded, BITS, LEVELS, COARSE)
     else:
         for first in range(begin, end):
-            _quantize_unaligned(tile, rows, columns, stride, first, encoded, BITS, LEVELS, COARSE)
+            _quantize_general(tile, rows, columns, stride, first, encoded, BITS, LEVELS, COARSE)
 
 
 @triton.jit
@@ -154,7 +174,7 @@ def _copy_unquantized(tile: tl.tensor, count: tl.tensor, first: tl.tensor, encod
 
 
 @triton.jit
-def _quantize_unaligned(
+def _quantize_general(
     tile: tl.tensor, rows: tl.tensor, columns: tl.tensor, stride: tl.tensor, block: tl.tensor, encoded: tl.tensor,
     BITS: tl.constexpr, LEVELS: tl.constexpr, COARSE: tl.constexpr,
 ) -> None:  # fmt: skip
@@ -163,15 +183,23 @@ def _quantize_unaligned(
     row, column = _positions(element + block * TILE, columns)
     row_factors = _reciprocal(_load_scales(row_scales + row, row < rows))
     factors = _reciprocal(_load_scales(column_scales + column, column < columns)) * _signs(tl.load(seed), element)
-    scaled = tl.load(tile + row * stride + column, row < rows, 0.0).to(tl.float32) * row_factors * factors
-    zeros = _mask(_as_words((scaled == 0) & (row_factors != 0) & (factors != 0), 1))
-    _quantize_blocks(_as_words(scaled, 1), zeros, block, rows, columns, encoded, BITS, LEVELS, COARSE)
+    values = tl.load(tile + row * stride + column, row < rows, 0.0).to(tl.float32)
+    scaled = tl.where(_is_finite(values), values, 0.0) * row_factors * factors
+    is_named = (scaled == 0) & (row_factors != 0) & (factors != 0)
+    named_value = 0
+    if _has_nonfinite(tl.load(seed)):
+        is_positive = tl.max((~_is_finite(values) & ~(values < 0)).to(tl.int32))
+        is_negative = tl.max((~_is_finite(values) & ~(values > 0)).to(tl.int32))
+        named_value = is_positive + 2 * is_negative
+        is_named = tl.where(named_value > 0, ~_is_finite(values), is_named)
+    zeros = _mask(_as_words(is_named, 1))
+    _quantize_blocks(_as_words(scaled, 1), zeros, named_value, block, rows, columns, encoded, BITS, LEVELS, COARSE)
 
 
 @triton.jit
 def _quantize_blocks(
-    scaled: tl.tensor, zeros: tl.tensor, first: tl.tensor, rows: tl.tensor, columns: tl.tensor, encoded: tl.tensor,
-    BITS: tl.constexpr, LEVELS: tl.constexpr, COARSE: tl.constexpr,
+    scaled: tl.tensor, zeros: tl.tensor, named_value: tl.tensor, first: tl.tensor, rows: tl.tensor, columns: tl.tensor,
+    encoded: tl.tensor, BITS: tl.constexpr, LEVELS: tl.constexpr, COARSE: tl.constexpr,
 ) -> None:  # fmt: skip
     """Write the codes and scales of blocks, given their values with scales and signs, and each word's mask of zeros."""
     blocks, seed, block_scales, _, row_scales, _ = _fields(encoded, rows, columns, BITS)
@@ -202,8 +230,9 @@ def _quantize_blocks(
     if columns == TILE:
         block_scale *= _load_scales(row_scales + block, block < blocks)
         tl.debug_barrier()  # the block scales overwrite the row scales
-    shortened = (block_scale.to(tl.uint32, bitcast=True) + (tl.load(seed) & 0x3FFFF)) >> 18 << 2
-    marked = (shortened.to(tl.int32) | kind | 0x8000).to(tl.uint16)
+    dropped = tl.where(_has_nonfinite(tl.load(seed)), 0xFFFFF, 0x3FFFF)
+    shortened = ((block_scale.to(tl.int32, bitcast=True) + (tl.load(seed).to(tl.int32) & dropped)) & ~dropped) >> 16
+    marked = (shortened | (4 * named_value) | kind | 0x8000).to(tl.uint16)
     tl.store(block_scales + block, tl.where(count > 0, marked, _bfloat16_bits(block_scale)), block < blocks)
 
 
@@ -274,12 +303,22 @@ def decode_mean(
         if not quantized:
             for block in range(first, first + BATCH):
                 _decode_unquantized(tile, columns, block, encoded, senders, gap, weight)
-        elif _is_aligned(tile, columns, stride):
+        elif _is_aligned(tile, columns, stride) & ~_any_has_nonfinite(encoded, rows, columns, senders, gap, BITS):
             step = _aligned_stride(stride)
             _decode(_aligned(tile), rows, TILE, step, first, encoded, senders, gap, weight, BITS, LEVELS, COARSE, BATCH)
         else:
             for block in range(first, first + BATCH):
                 _decode(tile, rows, columns, stride, block, encoded, senders, gap, weight, BITS, LEVELS, COARSE, 1)
+
+
+@triton.jit
+def _any_has_nonfinite(
+    encoded: tl.tensor, rows: tl.tensor, columns: tl.tensor, senders: tl.tensor, gap: tl.tensor, BITS: tl.constexpr
+) -> tl.tensor:
+    seeds = tl.load(_fields(encoded, rows, columns, BITS)[1])
+    for sender in range(1, senders):
+        seeds |= tl.load(_fields(encoded + sender * gap, rows, columns, BITS)[1])
+    return _has_nonfinite(seeds)
 
 
 @triton.jit
@@ -300,7 +339,7 @@ def _decode(
     encoded: tl.tensor, senders: tl.tensor, gap: tl.tensor, weight: tl.tensor,
     BITS: tl.constexpr, LEVELS: tl.constexpr, COARSE: tl.constexpr, COUNT: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Decode `COUNT` blocks. If there are several, each must be a row."""
+    """Decode `COUNT` blocks. If there are several, each must be a row, and finite."""
     element = tl.arange(0, TILE)[None, :]
     row = first + tl.arange(0, COUNT)[:, None]
     column = element
@@ -309,18 +348,23 @@ def _decode(
     total = tl.zeros((COUNT, TILE), tl.float32)
     for sender in range(senders):
         own = encoded + sender * gap
-        blocks, seed, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
-        values = tl.reshape(_decode_blocks(own, block_scales, first, blocks, BITS, LEVELS, COARSE, COUNT), total.shape)
-        values *= _load_scales(column_scales + column, column < columns) * _signs(tl.load(seed), element)
+        blocks, seed_field, block_scales, column_scales, row_scales, _ = _fields(own, rows, columns, BITS)
+        seed = tl.load(seed_field)
+        has_nonfinite = _has_nonfinite(seed) if COUNT == 1 else False
+        unscaled = _decode_blocks(own, block_scales, has_nonfinite, first, blocks, BITS, LEVELS, COARSE, COUNT)
+        unscaled = tl.reshape(unscaled, total.shape)
+        values = unscaled * (_load_scales(column_scales + column, column < columns) * _signs(seed, element))
         if columns < TILE:
             values *= _load_scales(row_scales + row, row < rows)
+        if COUNT == 1:
+            values = tl.where(_is_finite(unscaled), values, unscaled)
         total += values
     _store_rounded(tile + row * stride + column, total * weight, row < rows)
 
 
 @triton.jit
 def _decode_blocks(
-    encoded: tl.tensor, block_scales: tl.tensor, first: tl.tensor, blocks: tl.tensor,
+    encoded: tl.tensor, block_scales: tl.tensor, has_nonfinite: tl.tensor, first: tl.tensor, blocks: tl.tensor,
     BITS: tl.constexpr, LEVELS: tl.constexpr, COARSE: tl.constexpr, COUNT: tl.constexpr,
 ) -> tl.tensor:  # fmt: skip
     """Return one sender's blocks, still without their signs and their row and column scales."""
@@ -332,8 +376,11 @@ def _decode_blocks(
     levels = _level(codes & ((1 << (BITS - 1)) - 1), _words() < length, LEVELS, COARSE)
     signed = levels.to(tl.int32, bitcast=True) | (codes >> (BITS - 1) << 31)
     values = _hadamard(signed.to(tl.float32, bitcast=True))
-    values = tl.where(_read_records(_gathered(words, BITS), length) & (1 << _places()) != 0, 0.0, values)
-    return values * _from_bfloat16_bits(tl.where(length > 0, scale_bits & 0x7FFC, scale_bits))
+    is_named = _read_records(_gathered(words, BITS), length) & (1 << _places()) != 0
+    named_value = tl.where(has_nonfinite, (scale_bits >> 2) & 3, 0)
+    scale = _from_bfloat16_bits(tl.where(length > 0, (scale_bits & 0x7FFC) - 4 * named_value, scale_bits))
+    named_bits = (tl.full((), NAMED_VALUES, tl.int64) >> (16 * named_value)) & 0xFFFF
+    return tl.where(is_named, _from_bfloat16_bits(named_bits), values * scale)
 
 
 @triton.jit
@@ -554,6 +601,16 @@ def _hash(words: tl.tensor) -> tl.tensor:
 @triton.jit
 def _signs(seed: tl.tensor, element: tl.tensor) -> tl.tensor:
     return tl.where(_hash(seed + element.to(tl.uint32) * GOLDEN) >> 31 == 0, 1.0, -1.0)
+
+
+@triton.jit
+def _is_finite(values: tl.tensor) -> tl.tensor:
+    return (values.to(tl.int32, bitcast=True) & 0x7FFFFFFF) < INFINITY_BITS
+
+
+@triton.jit
+def _has_nonfinite(seed: tl.tensor) -> tl.tensor:
+    return seed >> 31 != 0
 
 
 @triton.jit

@@ -126,10 +126,13 @@ def test_the_estimate_of_a_masked_gradient_is_unbiased(mask):
 
 @pytest.mark.parametrize("value", [math.inf, math.nan])
 @pytest.mark.parametrize("mask", ["1%", "50%"])
-def test_a_non_finite_value_in_a_masked_tile_stays_non_finite(round_trip, value, mask):
-    x = torch.randn(20, 300) * ~zeros_of(mask, 20, 300)
-    x[3, [7, 290]] = value
-    assert not round_trip(x)[3, [7, 290]].isfinite().any()
+def test_a_non_finite_value_leaves_the_masks_of_other_blocks(round_trip, value, mask):
+    zeros = zeros_of(mask, 20, 256)
+    x = torch.randn(20, 256) * ~zeros
+    x[3, 7] = value
+    found = round_trip(x)
+    assert torch.equal(found.isfinite(), x.isfinite())
+    assert not found[4:][zeros[4:]].any()
 
 
 @pytest.mark.parametrize("scale", [1e-28, 1e-20, 1e20, 1e35])
@@ -148,10 +151,30 @@ def test_subnormal_gradients_become_zero(round_trip):
 @pytest.mark.parametrize("value", [math.inf, -math.inf, math.nan])
 @pytest.mark.parametrize("shape", [(20, 256), (20, 30), (1, 30)])
 @pytest.mark.parametrize("rest", [0, 1])
-def test_a_non_finite_value_stays_non_finite(round_trip, value, shape, rest):
+def test_a_non_finite_value_keeps_its_place_and_its_kind(round_trip, value, shape, rest):
     x = rest * torch.randn(shape)
     x[0, 7] = value
-    assert not round_trip(x)[0, 7].isfinite()
+    torch.testing.assert_close(round_trip(x), x, rtol=0, atol=0.6 * rest, equal_nan=True)  # six standard deviations
+
+
+@pytest.mark.parametrize("bits", hadamard.BITS)
+@pytest.mark.parametrize("columns", [256, 100])
+@pytest.mark.parametrize("place", [(3, slice(None)), (slice(None), 5), (slice(None), slice(0, 100, 3))])
+def test_the_neighbors_of_non_finite_values_keep_their_precision(round_trip, bits, columns, place):
+    x = torch.randn(300, columns)
+    x[place] = math.nan
+    found = round_trip(x, bits)
+    assert torch.equal(found.isnan(), x.isnan())
+    assert squared_error(found.nan_to_num(), x.nan_to_num()) < 1.1 * COARSE_ERROR[bits]
+
+
+def test_infinities_of_both_signs_become_nan_only_in_the_same_block(round_trip):
+    x = torch.randn(3, 256)
+    x[:2, 0] = math.inf
+    x[1:, 1] = -math.inf
+    found = round_trip(x)
+    assert torch.equal(found.isfinite(), x.isfinite())
+    assert found[0, 0] == math.inf and found[2, 1] == -math.inf and found[1, :2].isnan().all()
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
@@ -170,6 +193,8 @@ def compare_c_with_torch(bits, dtype, senders):
     # The share of zeros grows along the first matrix, so all kinds of records occur. The last has narrow tiles.
     x[:, :90_000] *= torch.rand(90_000) > torch.linspace(0, 1, 90_000) ** 4
     x[:, -1000::7] = 0
+    for value, places in ((math.inf, slice(500, 9000, 1700)), (-math.inf, slice(40_000, 40_300)), (math.nan, -500)):
+        x[-1, places] = value
     in_c = torch.full((senders, layout.nbytes), 255, dtype=torch.uint8)
     in_torch = in_c.clone()
     for sender in range(senders):
@@ -180,7 +205,7 @@ def compare_c_with_torch(bits, dtype, senders):
     hadamard.decode_mean(in_c, layout, x[0])
     expected = torch.empty_like(x[0])
     hadamard.decode_mean_in_torch(in_c, layout, expected)
-    assert torch.equal(x[0].view(torch.uint8), expected.view(torch.uint8))
+    assert torch.equal(x[0].nan_to_num(7).view(torch.uint8), expected.nan_to_num(7).view(torch.uint8))
 
 
 @pytest.mark.parametrize("bits", hadamard.BITS)

@@ -157,15 +157,20 @@ def test_a_zero_buffer_decodes_to_positive_zeros() -> None:
 
 
 @pytest.mark.parametrize(("value", "dtype"), each_once([math.nan, math.inf, -math.inf], DTYPES), ids=str)
-def test_a_non_finite_element_spreads_to_its_tile(value: float, dtype: torch.dtype) -> None:
+def test_non_finite_elements_do_not_spread(value: float, dtype: torch.dtype) -> None:
     layout = layout_of(SMALL, dtype=dtype)
-    buffer = gradient(SMALL, dtype)
+    healthy = gradient(SMALL, dtype)
+    buffer = healthy.clone()
     for matrix in SMALL:
         view(buffer, matrix)[-1, 3] = value
-    message = encode(buffer, layout)[None]
-    for decoded in (decode(message, layout, buffer), decode_in_torch(message, layout, buffer)):
-        assert decoded[:1896].isnan().all()
-        assert decoded[1896:1901].isfinite().tolist() == [True, True, True, False, True]
+    view(buffer, SMALL[0])[1] = value
+    messages = torch.stack([encode(buffer, layout), encode(healthy, layout, sender=1)])
+    decoded = decode(messages, layout, buffer)
+    is_finite = buffer.isfinite()
+    torch.testing.assert_close(decoded, decode_in_torch(messages, layout, buffer), rtol=0, atol=0, equal_nan=True)
+    torch.testing.assert_close(decoded[~is_finite], buffer[~is_finite], equal_nan=True)
+    error = (decoded - buffer)[is_finite].float().norm()
+    assert error < 0.1 * buffer[is_finite].float().norm()  # about 0.07 for two messages
 
 
 @pytest.mark.long
