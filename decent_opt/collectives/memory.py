@@ -2,6 +2,9 @@
 
 Under Ray, a host may also run the ranks of other roles, such as a critic's. All of them together then stay within the
 budget that the ranks of one role would have (`host_claims.py`).
+
+On a GPU that shares the host's memory, the buffers are on the GPU and count against the host's budget. By default, that
+budget is zero until training has reached its peak (`integrated_gpu.py`).
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from torch import Tensor
 
 from decent_opt._pinned import pinned_slab
 from decent_opt.collectives.host_claims import Claimed, open_claim
+from decent_opt.collectives.integrated_gpu import FirstSteps, bytes_left_at_peak, integrated_gpu
 from decent_opt.communication.hosts import host_name
 from decent_opt.config import DecentConfig
 
@@ -38,15 +42,19 @@ class MemoryPool:
     Args:
         reserved_bytes: Host memory that this rank's framework will allocate later, such as offloaded optimizer state.
         warns: Whether to warn if a buffer does not fit. Otherwise the caller raises.
+        can_wait: Whether the caller can train without its buffers until the peak on an integrated GPU is known.
 
     Attributes:
         ranks_on_host: The number of ranks that share the host's budget.
         nbytes: The memory in use.
         device: Where that memory is.
         is_exhausted: Whether a buffer did not fit the budget.
+        integrated_gpu: This process's GPU, if it shares the host's memory.
     """
 
-    def __init__(self, config: DecentConfig, reserved_bytes: int = 0, warns: bool = True) -> None:
+    def __init__(
+        self, config: DecentConfig, reserved_bytes: int = 0, warns: bool = True, can_wait: bool = True
+    ) -> None:
         self._warns = warns
         self.config = config
         self.reserved_bytes = reserved_bytes
@@ -55,21 +63,35 @@ class MemoryPool:
         self.device = torch.device("cpu")
         self.is_exhausted = False
         self._slab: Tensor | None = None  # the unused end of the latest allocation for a GPU's values
-        # What earlier models have cached counts as available, because all pools are charged against the budget.
-        cached = sum(pool.nbytes for pool in pools if pool.device.type == "cpu")
-        available = available_host_bytes()
-        self._available = available + cached * self.ranks_on_host
+        self.integrated_gpu = integrated_gpu()
+        waits = can_wait and self.integrated_gpu is not None and config.cache_gb is None
+        self._first_steps = FirstSteps() if waits else None
         self._claim = open_claim()
-        self._others = Claimed() if self._claim is None else self._claim.others()
-        self._available_to_all = available + self._others.used
+        self._measure()
         self._publish(0)
         pools.add(self)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the budget is not known yet, so that a buffer which is refused now may fit later."""
+        return self._first_steps is not None
+
+    def note_pass(self) -> None:
+        """Note a pass of the model, and end the wait if training has reached its peak."""
+        if self._first_steps is None:
+            return
+        self._first_steps.note_pass()
+        if self._first_steps.are_over:
+            self._first_steps = None
+            self._measure()
 
     @torch.inference_mode(False)  # The first all-gather is often that of a validation pass.
     def allocate(self, numel: int, dtype: torch.dtype, device: torch.device) -> Tensor | None:
         """Return an uninitialized buffer for values that are used on `device`, or None if it exceeds the budget."""
+        if self.is_waiting:
+            return None
         nbytes = numel * dtype.itemsize
-        if self.config.cache_device == "gpu":
+        if self.config.cache_device == "gpu" or (self.config.cache_device is None and self.integrated_gpu):
             self.device = device
         if device.type in ("cpu", self.device.type):
             return _unpinned(numel, dtype, device) if self._charge(nbytes) else None
@@ -96,8 +118,23 @@ class MemoryPool:
         self._slab = None
         self._publish(0)
 
+    @property
+    def _is_host_memory(self) -> bool:
+        return self.device.type == "cpu" or self.integrated_gpu is not None
+
+    def _measure(self) -> None:
+        available = available_host_bytes()
+        if self.integrated_gpu is not None:
+            available = bytes_left_at_peak(self.integrated_gpu, available, self.ranks_on_host)
+        # What other models have cached counts as available, because all pools are charged against the budget.
+        cached = sum(pool.nbytes for pool in pools if pool._is_host_memory)
+        self._available = available + cached * self.ranks_on_host
+        self._others = Claimed() if self._claim is None else self._claim.others()
+        self._available_to_all = available + self._others.used
+
     def _charge(self, nbytes: int) -> bool:
-        if sum(pool.nbytes for pool in pools if pool.device == self.device) + nbytes > self.budget():
+        used = sum(pool.nbytes for pool in pools if pool.device == self.device or self.integrated_gpu)
+        if used + nbytes > self.budget():
             self._exhaust(self.budget(), "per rank")
             return False
         if not self._fits_host(nbytes):
@@ -119,7 +156,7 @@ class MemoryPool:
 
     def _fits_host(self, nbytes: int) -> bool:
         """Claim more memory, unless all pools of this host would then exceed their common budget."""
-        if self._claim is None or self.device.type != "cpu":
+        if self._claim is None or not self._is_host_memory:
             return True
         if self.config.cache_gb is not None:  # The user has divided the memory.
             self._publish(self.nbytes + nbytes)
@@ -147,7 +184,7 @@ class MemoryPool:
         """Return the bytes that all pools of this rank may take together."""
         if self.config.cache_gb is not None:
             return self.config.cache_gb * 1e9
-        if self.device.type != "cpu":
+        if not self._is_host_memory:
             return float("inf")
         available = min(pool._available for pool in pools)  # A later model may have taken memory for itself.
         return _SHARE * (available / self.ranks_on_host - sum(pool.reserved_bytes for pool in pools))

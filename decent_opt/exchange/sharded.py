@@ -58,7 +58,7 @@ class ShardedCollectives:
         self._has_noted_edits = False
         self._has_noted_muon = False
         self._has_gradients = False
-        self._first_step_bytes = (0, 0)  # which fill the cache
+        self._first_step_bytes: tuple[int, int] | None = None  # up to the step that fills the cache
 
     @property
     def active(self) -> list[Collectives]:
@@ -96,9 +96,11 @@ class ShardedCollectives:
 
     def begin_forward(self, is_training: bool) -> None:
         """Begin a forward pass of the whole model. All-gathers outside its passes are strict."""
-        if self._is_first_pass and self.config.report:
-            self._show_progress(Progress("filling this host's weight cache", None))
-        self._is_first_pass = False
+        self.memory.note_pass()
+        if self._is_first_pass and not self.memory.is_waiting:
+            self._is_first_pass = False
+            if self.config.report:
+                self._show_progress(Progress("filling this host's weight cache", None))
         for fast_path in self._fast_paths():
             fast_path.optimizer_steps = self.state.steps.completed
             fast_path.begin_forward(is_training)
@@ -154,14 +156,18 @@ class ShardedCollectives:
         report = self.state.monitor.report
         if self._records == 1:
             self.state.meter.time_on(device, self.active[0].group.gradients)
+            if self.memory.is_waiting:
+                sharding_advice.note_waiting_cache(report)
+        if self._first_step_bytes is None and not self.memory.is_waiting:
             self._first_step_bytes = self._sent_bytes()
             carry = 0 if self.state.sparse is None else self.state.sparse.carry.memory.nbytes
             sharding_advice.note_memory(report, self.memory.device, self.memory.nbytes + carry, _used_bytes())
-        elif self._records == EARLY_STEPS:
+        elif self._first_step_bytes is not None and self._records == EARLY_STEPS:
             if self._has_gradients:
                 sharding_advice.advise_replicas(report, *map(sub, self._sent_bytes(), self._first_step_bytes))
-            if device.type == "cuda" and self.memory.device.type == "cpu":
+            if device.type == "cuda" and self.memory.device.type == "cpu" and self.memory.integrated_gpu is None:
                 sharding_advice.advise_gpu_memory(report, device, _used_bytes())
+        self.memory.note_pass()  # ZeRO-1, ZeRO-2 and Megatron report no forward passes.
 
     def count_muon_step(self, bits: int, supports_replicas: bool) -> None:
         """Add Muon's traffic to the report now. If it came after `end_step`, only the next record has it.

@@ -23,6 +23,14 @@ def note_memory(report: RunReport, device: torch.device, own_bytes: int, all_byt
     report.note(line)
 
 
+def note_waiting_cache(report: RunReport) -> None:
+    """Say why the first steps have no cache."""
+    report.note(
+        "the GPU shares the host's memory, so weights are cached and gradients held only after two optimizer steps "
+        "have shown how much is free; the option cache_gb sets the limit from the start"
+    )
+
+
 def advise_gpu_memory(report: RunReport, device: torch.device, cache_bytes: int) -> None:
     """Advise moving the cache to the GPU if it clearly fits."""
     # Only advice, and with a wide margin, because the peak so far does not bound longer sequences or evaluation.

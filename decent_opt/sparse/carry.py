@@ -55,7 +55,7 @@ class Carry:
     """What one rank has not yet sent or applied of one model's gradients. All work runs on the current stream."""
 
     def __init__(self, config: DecentConfig) -> None:
-        self.memory = MemoryPool(config, warns=False)
+        self.memory = MemoryPool(config, warns=False, can_wait=False)
         self._period = 2 if config.tau == "auto" else config.slices  # the smallest that may slice
         self._may_spread = owner_spread_for(config.slices) > 1
         self._sums: dict[Hashable, _Sums] = {}

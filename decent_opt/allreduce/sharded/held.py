@@ -59,13 +59,18 @@ class HeldSums:
         self.gradients: dict[Hashable, tuple[Gradient, torch.dtype]] = {}
 
     def can_hold(self, layout: BufferLayout, batches: Sequence[Batch], device: torch.device, lossless: bool) -> bool:
-        """Return whether all ranks can hold another micro-batch. The first call for a gradient is collective."""
+        """Return whether all ranks can hold another micro-batch. It is collective until they have decided."""
         if lossless != self._is_lossless and not self.gradients:  # A checkpoint has changed the method.
             self._has_room.clear()  # The buffers stay, because they cannot be returned to a pinned slab.
             self._is_lossless = lossless
         if not layout.by_key.keys() <= self._has_room.keys():
             new = layout.by_key.keys() - self._has_room.keys()
-            self._has_room |= dict.fromkeys(new, all(self._group.control.gather(self._allocate(new, batches, device))))
+            answers = self._group.control.gather(
+                None if self._memory.is_waiting else self._allocate(new, batches, device)
+            )
+            if None in answers:  # Some rank does not know its budget yet, so all ask again.
+                return False
+            self._has_room |= dict.fromkeys(new, all(answers))
         has_room = all(map(self._has_room.__getitem__, layout.by_key))
         return has_room and (self._is_lossless or self._count(layout) + 1 < MAX_MICRO_BATCHES)
 
