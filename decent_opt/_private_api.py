@@ -237,7 +237,11 @@ FSDP_ALLREDUCE = PrivateApi(
     {
         f"{_FULLY_SHARD}._fsdp_collectives": ("dist", "_div_if_needed", "_get_gradient_divide_factors"),
         f"{_FULLY_SHARD}._fsdp_common": ("DDPMeshInfo().replicate_process_group",),
-        f"{_FULLY_SHARD}._fsdp_param": ("FSDPParam().padded_sharded_param_size", "FSDPParam().sharded_size"),
+        f"{_FULLY_SHARD}._fsdp_param": (
+            "FSDPParam().padded_sharded_param_size",
+            "FSDPParam().sharded_size",
+            "FSDPParam()._param_fqn",
+        ),
         f"{_FULLY_SHARD}._fsdp_param_group": ("foreach_reduce", "FSDPParamGroup()._all_reduce_hook"),
         f"{_FULLY_SHARD}._fsdp_state": ("FSDPState._root_post_backward_final_callback", "FSDPState()._state_ctx"),
     },

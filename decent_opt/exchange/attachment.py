@@ -45,6 +45,7 @@ from decent_opt.monitoring.engine_info import EngineInfo
 from decent_opt.monitoring.optimizer_steps import trains
 from decent_opt.monitoring.process import process
 from decent_opt.monitoring.sharding_advice import AccumulationAdvice
+from decent_opt.replica.comparison import ReplicaComparison
 
 if TYPE_CHECKING:
     from decent_opt.sparse.method import Sparse
@@ -104,6 +105,10 @@ class EngineAdapter(ABC):
     def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
         """Tell `sparse` which tensors the optimizer updates, unless they are the keys of the exchanged gradients."""
         return
+
+    def replicated_parameters(self) -> dict[str, torch.Tensor]:
+        """Return the parameters or shards to compare with the other replicas' as an exchange ends, by name."""
+        return {}
 
     # The launcher's measurements need the remaining methods. Their defaults suit most engines.
 
@@ -194,6 +199,7 @@ class Attachment:
         step_hooks: The changes that report exchanges, which pausing does not suspend.
         steps: Counts the optimizer steps, also while the attachment is paused.
         groups: The layout's process groups, with that of the replicas last.
+        replica_comparison: Notices that the replicas differ, if there are several.
         accumulation_advice: Advises `micro_batches`. An adapter that needs the option reports its exchanges to it.
     """
 
@@ -216,6 +222,7 @@ class Attachment:
         self.groups = layout.groups
         self.step_hooks = Replacements()
         self.observer: ExchangeObserver | None = None
+        self.replica_comparison: ReplicaComparison | None = None
         self.is_retired = False
         self.is_closed = False
         self._owns_allreduce = allreduce is None
@@ -297,6 +304,8 @@ class Attachment:
             self.steps.is_exchanging = False
             if self.adapter.exchanges_once_per_step:
                 self.steps.end_step()
+            if self.replica_comparison is not None:
+                self.replica_comparison.after_exchange()
             if self.observer is not None:
                 self.observer.end_exchange(self)
 
@@ -455,6 +464,8 @@ class Attachment:
         self.adapter.follow_exchanges(self)
         if self.has_collectives:
             self._control = self._connect_control()
+        if self.state.has_replicas and (levels := [one for one in self._control if one in self.allreduce.levels]):
+            self.replica_comparison = ReplicaComparison(self.adapter.replicated_parameters, levels, self._control)
         if self.adapter.exchanges_once_per_step:
             self.steps.follow_engine()
         if self.has_collectives:

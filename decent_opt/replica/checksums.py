@@ -42,13 +42,29 @@ class Checksums:
         return {name: next(found[tensor.device]) for name, tensor in self.tensors.items()}
 
 
+class PendingChecksums:
+    """The checksums of the tensors' present values, which the host reads later. It keeps none of the tensors alive."""
+
+    def __init__(self, tensors: dict[str, Tensor]) -> None:
+        self._devices = {name: tensor.device for name, tensor in tensors.items()}
+        sums: dict[torch.device, list[Tensor]] = {}
+        for tensor in tensors.values():
+            sums.setdefault(tensor.device, []).append(_checksum(tensor))
+        self._sums = {device: HostCopy(torch.stack(of_device)) for device, of_device in sums.items()}
+
+    def is_ready(self) -> bool:
+        """Return whether `read` would not wait."""
+        return all(sums.is_ready() for sums in self._sums.values())
+
+    def read(self) -> dict[str, int]:
+        """Return the checksums by name, in the order of the tensors."""
+        found = {device: iter(sums.read().tolist()) for device, sums in self._sums.items()}
+        return {name: next(found[device]) for name, device in self._devices.items()}
+
+
 def checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
     """Return the checksum of each tensor by name, synchronizing with the device."""
-    found: dict[str, int] = {}
-    for device in {tensor.device for tensor in tensors.values()}:
-        sums = {name: _checksum(tensor) for name, tensor in tensors.items() if tensor.device == device}
-        found.update(zip(sums, HostCopy(torch.stack(list(sums.values()))).read().tolist(), strict=True))
-    return {name: found[name] for name in tensors}
+    return PendingChecksums(tensors).read()
 
 
 def inner_tensors(tensor: Tensor) -> list[Tensor]:

@@ -36,3 +36,9 @@ def ddp_ignored_tensors(model: nn.Module | None) -> list[Tensor]:
         if is_ddp_ignored(tensor):
             found.append(tensor)
     return found
+
+
+def trained_parameters(model: nn.Module) -> dict[str, Tensor]:
+    """Return the parameters whose gradients are averaged, by name."""
+    ddp_ignored_tensors(model)  # marks those that the model lists only by name
+    return {name: p for name, p in model.named_parameters() if p.requires_grad and not is_ddp_ignored(p)}

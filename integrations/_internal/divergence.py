@@ -1,4 +1,7 @@
-"""Stop a run whose sharded replicas have diverged. Averaged gradients would never bring them together again."""
+"""Stop a run whose sharded replicas have diverged. Averaged gradients would never bring them together again.
+
+This is for replicas that we have created. Where the script has its own, `replica/comparison.py` only warns.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from decent_opt.errors import Disagreement
 from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.replica.bucket import flatten
 from decent_opt.replica.checksums import checksums
-from decent_opt.replica.initial_sync import COMPARE_EVERY, differing
+from decent_opt.replica.comparison import is_due
+from decent_opt.replica.initial_sync import differing
 
 
 class DivergenceCheck:
@@ -39,8 +43,7 @@ class DivergenceCheck:
     def after_exchange(self) -> None:
         """Count an exchange, and raise `Disagreement` on every rank if a check is due and fails. Collective."""
         self._exchanges += 1
-        is_early = self._exchanges < COMPARE_EVERY and self._exchanges.bit_count() == 1
-        if (is_early or self._exchanges % COMPARE_EVERY == 0) and (names := self._diverged()):
+        if is_due(self._exchanges) and (names := self._diverged()):
             others = f" and {len(names) - 1} more" if len(names) > 1 else ""
             raise Disagreement(
                 f"Parameters must be identical in all replicas, got different values of {min(names)}{others} after "

@@ -39,7 +39,7 @@ from decent_opt.integrations._internal.deepspeed.master_weights import Masters
 from decent_opt.integrations._internal.deepspeed.private_api import settings_of
 from decent_opt.integrations._internal.distributed import all_gather_object, connected
 from decent_opt.integrations._internal.divergence import DivergenceCheck
-from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
+from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored, trained_parameters
 from decent_opt.replica.initial_sync import broadcast_differing_
 
 logger = logging.getLogger(__name__)
@@ -199,6 +199,9 @@ class _Stage0Adapter(DeepSpeedAdapter):
     def follow_exchanges(self, attachment: Attachment) -> None:
         attachment.step_hooks.before(self._engine, "buffered_allreduce_fallback", attachment.begin_exchange)
         attachment.step_hooks.after(self._engine, "buffered_allreduce_fallback", attachment.end_exchange)
+
+    def replicated_parameters(self) -> dict[str, Tensor]:
+        return trained_parameters(self._engine.module)
 
     @torch.no_grad()
     def _average(self, attachment: Attachment, *_: Any, **__: Any) -> None:

@@ -55,6 +55,7 @@ from decent_opt.integrations._internal.fsdp.private_api import FSDPMeshInfo, FSD
 from decent_opt.integrations._internal.fsdp.replicate_group import QuantizedReplicateGroup
 from decent_opt.integrations._internal.kept_gradients import is_any_gradient_kept
 from decent_opt.monitoring.engine_info import HSDP, EngineInfo
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 if TYPE_CHECKING:
     from decent_opt.sparse.method import Sparse
@@ -129,6 +130,12 @@ class FSDP2Adapter(EngineAdapter):
         meshes = dict.fromkeys(parameter.device_mesh for parameter in parameters)
         groups = [mesh.get_group(dim) for mesh in meshes for dim in range(mesh.ndim) if mesh.size(dim) > 1]
         return distinct_groups([*super().peer_groups(), *groups])
+
+    def replicated_parameters(self) -> dict[str, torch.Tensor]:
+        if self._replicas is None or self._replicas.check is not None:  # That check is stricter.
+            return {}
+        shards = {str(p._param_fqn): p.sharded_param for p in fsdp_parameters(self._replicas.groups)}
+        return {name: shard for name, shard in shards.items() if shard.requires_grad and not is_ddp_ignored(shard)}
 
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment

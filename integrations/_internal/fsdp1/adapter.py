@@ -126,6 +126,10 @@ class FSDP1Adapter(EngineAdapter):
             reserved_bytes=_OFFLOADED_COPIES * sum(shard.nbytes for shard in offloaded if shard.requires_grad),
         )
 
+    def replicated_parameters(self) -> dict[str, Tensor]:
+        shards = [unit._handle.flat_param for unit in self._units if _replicas_of(unit) in self._replicas]
+        return {f"flat parameter {index}": shard for index, shard in enumerate(shards) if shard.requires_grad}
+
     def install(self, attachment: Attachment) -> None:
         self._attachment = attachment
         if attachment.has_collectives:

@@ -88,9 +88,15 @@ class AttachedModel:
         self._attachment.resume_with(method)
 
     def resume_at(self, steps: int) -> None:
-        """Continue counting steps, also in the records, from this number."""
+        """Continue counting steps, also in the records, from this number. All ranks must load the same state."""
+        if (comparison := self._attachment.replica_comparison) is not None:
+            comparison.note_resume(self._optimizers)
         self._attachment.resume_at(steps)
         self._set_steps(steps)
+
+    def shared_step(self) -> int:
+        """Return the steps since attaching. All ranks have the same number, even if some have skipped a step."""
+        return self._attachment.steps.number
 
     def wrapper_of(self, optimizer: Optimizer) -> Decentralized:
         """Return an optimizer's wrapper. This does not communicate, so one rank may ask alone."""

@@ -37,6 +37,7 @@ from decent_opt.integrations._internal.duplicates import unmarked_parameters
 from decent_opt.integrations._internal.megatron.buckets import Bucket
 from decent_opt.integrations._internal.megatron.weights import BucketWeights
 from decent_opt.monitoring.engine_info import EngineInfo
+from decent_opt.replica.ddp_ignored import trained_parameters
 
 if TYPE_CHECKING:
     from decent_opt.sparse.method import Sparse
@@ -126,6 +127,10 @@ class MegatronAdapter(EngineAdapter):
     def peer_groups(self) -> list[dist.ProcessGroup]:
         """Include tensor-parallel peers, whose copies of a weight stay equal only if all of them compress or none."""
         return distinct_groups([self._model.dp_cp_group, self._model.tp_group])
+
+    def replicated_parameters(self) -> dict[str, Tensor]:
+        # Experts, which have replicas of their own, are marked with `allreduce=False`.
+        return {name: p for name, p in trained_parameters(self._model).items() if getattr(p, "allreduce", True)}
 
     def follow_exchanges(self, attachment: Attachment) -> None:
         if attachment.has_collectives:
