@@ -38,6 +38,7 @@ from decent_opt.integrations._internal.hugging_face.checks import check_accelera
 from decent_opt.integrations._internal.hugging_face.layout import choose_sharding
 from decent_opt.integrations._internal.hugging_face.method import agree_on_config
 from decent_opt.integrations._internal.hugging_face.resume_check import fetch_before_loading
+from decent_opt.integrations._internal.hugging_face.save_ids import label_saves
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together
 from decent_opt.integrations._internal.hugging_face.sharding import (
     options_before_agreement,
@@ -114,7 +115,9 @@ def _prepare_engine(accelerator: Accelerator, objects: tuple[Any, ...], config: 
         attach_engine(engine, options)
     if keeps_averaging(accelerator):
         keep_averaging(engine)
-    accelerator.save_state = give_up_together(accelerator, Saving())
+    saving = Saving()
+    label_saves(accelerator, saving)
+    accelerator.save_state = give_up_together(accelerator, saving)
     fetch_before_loading(accelerator)
     return prepared
 

@@ -26,6 +26,8 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from decent_opt._private_api import TRANSFORMERS
 from decent_opt.checkpoint.disk_full import DiskFullError
 from decent_opt.checkpoint.manifest import MANIFEST
+from decent_opt.checkpoint.saves import new_run_id
+from decent_opt.communication import control
 from decent_opt.config import Source
 from decent_opt.config.layers import Layer, Layers, Priority, spell_source
 from decent_opt.integrations._internal.hugging_face.checks import check_trainer
@@ -151,6 +153,7 @@ class DecentTrainerMixin(_Base):
             checkpoint = recovery.find(asked) if recovery else agree_on_resume(self, asked, self.decent.is_sharded)
             choose_for_training(self, checkpoint if isinstance(checkpoint, str) else None)
             self.decent.restart()
+            self.decent.run_id = new_run_id(control(self.args.ddp_timeout))
             recovering = recovery.training() if recovery else nullcontext()
             with self.decent.sharding_by_host(), self.decent.training(), recovering, metrics_in_background(self):
                 result = super().train(checkpoint, *args[1:], **kwargs)
@@ -209,6 +212,7 @@ class DecentTrainerMixin(_Base):
     def _save_rng_state(self, output_dir: str) -> None:
         with self.decent.saving.step():
             super()._save_rng_state(output_dir)
+            self.decent.label_random_state(output_dir)
 
     @timed_save()
     def _save_checkpoint(self, model: Any, trial: Any, *args: Any, **kwargs: Any) -> None:
@@ -217,6 +221,7 @@ class DecentTrainerMixin(_Base):
 
         def save() -> None:
             with self.decent.saving_checkpoint(folder):
+                self.decent.label_checkpoint(folder)
                 plain()
 
         best = self.state.best_model_checkpoint

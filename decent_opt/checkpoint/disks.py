@@ -4,7 +4,8 @@ Each loader names the files that its rank will read, and `fetch_files` copies th
 are relative to the checkpoint's folder, whose path may differ between hosts. Functions that take a transport are
 collective.
 
-Two hidden files keep different saves apart. Neither exists on a shared file system.
+Two hidden files keep different saves of shards apart, and `saves.py` does so for the frameworks' other files. Neither
+exists on a shared file system.
 
     .decent_save      the random ID of the save that wrote this folder's shards
     .decent_copies    the files that were copied to or from this disk, with their modification times
@@ -32,7 +33,7 @@ _SAVE_ID = ".decent_save"
 _COPIES = ".decent_copies"
 _LONG_BYTES = 10**8  # 8 s at 100 Mbit/s
 _LISTED = 8  # names in a message
-_START_OVER = "To start over, use a new output folder, or delete the old one on every host."
+START_OVER = "To start over, use a new output folder, or delete the old one on every host."
 
 
 class _File(NamedTuple):
@@ -57,7 +58,8 @@ def begin_shards(folder: Path, patterns: Iterable[str], sharing: Collection[int]
     """
     save_id = transport.gather(secrets.token_hex(8))[0]
     with agreement(transport):
-        if len(sharing) < transport.size and transport.rank == min(sharing):
+        # A disk that has left the job must not keep the same ID as the others.
+        if transport.rank == min(sharing) and (len(sharing) < transport.size or (folder / _SAVE_ID).exists()):
             for name in local_files(folder, patterns):
                 (folder / name).unlink()
             with suppress(OSError):  # The save itself handles a full disk.
@@ -100,7 +102,7 @@ def fetch_files(
     """
     needed = transport.gather(set(names))
     wanted = set[str]().union(*needed)
-    found = _usable_files(folder, wanted.difference(unusable), transport)
+    save_id, found = _usable_files(folder, wanted.difference(unusable), transport)
     if missing := wanted.difference(*found):
         raise lost_files(folder, missing)
     if all(own <= files.keys() for own, files in zip(needed, found, strict=True)):
@@ -119,6 +121,8 @@ def fetch_files(
     if own_copies := {copy.name: copy.mtime_ns for copy in copies if transport.rank in (copy.source, copy.target)}:
         with suppress(OSError):  # The copy itself handles a full disk.
             (folder / _COPIES).write_text(json.dumps(_copied(folder) | own_copies), "utf-8")
+            if save_id and not (folder / _SAVE_ID).exists():
+                (folder / _SAVE_ID).write_text(save_id, "ascii")
     # Only the ranks of one machine share a file's work, because a network file system may show them stale files.
     helpers = {disk: [rank for rank, place in enumerate(places) if place == places[disk]] for disk in set(disk_of)}
     copy_between_ranks(folder, sorted(copies, key=lambda copy: Path(copy.name).name == last), helpers, transport)
@@ -128,8 +132,16 @@ def lost_files(folder: Path, names: Collection[str]) -> ConfigError:
     """Return the error for files that no host has."""
     return ConfigError(
         f"The checkpoint in {str(folder)!r} must be complete on the hosts' disks together, but none has "
-        f"{listed(names)}. Bring back the disk with these files. {_START_OVER} A Trainer survives a lost disk if it "
+        f"{listed(names)}. Bring back the disk with these files. {START_OVER} A Trainer survives a lost disk if it "
         'saves and resumes with {"recovery": true}.'
+    )
+
+
+def mixed_saves(folder: Path, ranks: Iterable[int]) -> Disagreement:
+    """Return the error for ranks whose disks hold different saves."""
+    return Disagreement(
+        f"The checkpoint in {str(folder)!r} must come from one save, got different ones on ranks {sorted(ranks)}. "
+        f"Resume from a checkpoint that these hosts have saved together. {START_OVER}"
     )
 
 
@@ -138,8 +150,8 @@ def listed(names: Collection[str]) -> str:
     return ", ".join(sorted(names)[:_LISTED]) + (f" and {len(names) - _LISTED} more" if len(names) > _LISTED else "")
 
 
-def _usable_files(folder: Path, names: set[str], transport: Transport) -> list[dict[str, _File]]:
-    """Return each rank's files, without the copies of files that a later save has overwritten on another disk."""
+def _usable_files(folder: Path, names: set[str], transport: Transport) -> tuple[str, list[dict[str, _File]]]:
+    """Return the save's ID, if any, and each rank's files, without copies whose original was overwritten since."""
 
     def scan() -> tuple[str, dict[str, _File]]:
         copied = _copied(folder)
@@ -150,13 +162,10 @@ def _usable_files(folder: Path, names: set[str], transport: Transport) -> list[d
 
     answers = gather_results(transport, scan)
     if len(ranks := {other: rank for rank, (other, _) in enumerate(answers) if other}) > 1:
-        raise Disagreement(
-            f"The checkpoint in {str(folder)!r} must come from one save, got different ones on ranks "
-            f"{sorted(ranks.values())}. Resume from a checkpoint that these hosts have saved together. {_START_OVER}"
-        )
+        raise mixed_saves(folder, ranks.values())
     shared = [(file.mtime_ns, name) for _, files in answers for name, file in files.items() if file.copied_mtime_ns]
     newest = {name: mtime_ns for mtime_ns, name in sorted(shared)}
-    return [
+    return next(iter(ranks), ""), [
         {name: file for name, file in files.items() if not file.copied_mtime_ns == file.mtime_ns < newest.get(name, 0)}
         for _, files in answers
     ]

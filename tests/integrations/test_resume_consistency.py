@@ -57,6 +57,7 @@ def with_accelerate(rank: int, base: str) -> tuple[list[Any], str]:
     own, loaded = Path(base, f"machine-{rank}"), []
     (own / "decent_opt").mkdir(parents=True)
     accelerator: Any = SimpleNamespace(load_state=lambda *args, **kwargs: loaded.append((*args, kwargs)))
+    accelerator.is_fsdp2 = False
     accelerator._load_model_state_pre_hook = {}
     accelerator.register_load_state_pre_hook = lambda hook: None
     agree_before_loading(accelerator)

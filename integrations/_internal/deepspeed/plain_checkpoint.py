@@ -158,7 +158,7 @@ def save_on_all_or_none(
     # An asynchronous writer finishes during a later step, and DeepSpeed updates `latest` then.
     deferred = save_latest and engine.checkpoint_engine.is_decoupled()
     has_files = engine.zero_optimization() or engine.save_non_zero_checkpoint  # Saving experts clears this flag.
-    begin_shards(folder / tag, ["*mp_rank_*_states.pt"], sharing, control())
+    begin_shards(folder / tag, ["*mp_rank_*_states.pt", "decent_blocks/*"], sharing, control())
     with removed_if_full(folder, tag):
         with written_by(engine, writes, folder):
             save(os.fspath(save_dir), tag, client_state or {}, deferred, exclude_frozen_parameters)

@@ -28,6 +28,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     saved_method,
     write_run_file,
 )
+from decent_opt.integrations._internal.hugging_face.save_ids import label_saves
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together
 from decent_opt.monitoring.job_times import timed_save
 from decent_opt.monitoring.optimizer_steps import trains
@@ -87,8 +88,12 @@ class _RunState:
         self.metrics = report_allreduce(accelerator, attached.state.monitor)
         self._number = len(attached_models(accelerator))
         if self._number == 0:
-            if is_sharded(accelerator):  # Otherwise a script may save on rank 0 alone.
-                accelerator.save_state = give_up_together(accelerator, Saving())
+            saving = Saving()
+            if is_sharded(accelerator):
+                label_saves(accelerator, saving)
+                accelerator.save_state = give_up_together(accelerator, saving)
+            else:  # A script may save on rank 0 alone.
+                label_saves(accelerator, saving, attached.shared_step)
             if accelerator.is_fsdp2:
                 accelerator.save_state = files_on_every_host(accelerate.accelerator)(accelerator.save_state)
                 accelerator.load_state = files_on_every_host(accelerate.accelerator)(accelerator.load_state)

@@ -33,6 +33,7 @@ from decent_opt.integrations._internal.hugging_face.run_file import (
     is_without_parts,
     restore_metrics,
 )
+from decent_opt.integrations._internal.hugging_face.save_ids import label_saves
 from decent_opt.integrations._internal.hugging_face.saving import Saving, give_up_together, without_tensors
 from decent_opt.integrations._internal.hugging_face.workers import on_any_rank, start_workers
 from decent_opt.optim import Decentralized
@@ -105,6 +106,7 @@ class _SavedState:
         if self._first is self:
             agree_before_loading(accelerator)
             self.saving = Saving()
+            label_saves(accelerator, self.saving)
             accelerator.save_state = own_is_wanted()(give_up_together(accelerator, self.saving, self._discard))
         accelerator.register_save_state_pre_hook(self._save)
         accelerator.register_load_state_pre_hook(self._note)

@@ -13,7 +13,7 @@ import logging
 import os
 import re
 from contextlib import suppress
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,9 +22,11 @@ from decent_opt.checkpoint.copying import path_inside
 from decent_opt.checkpoint.disks import fetch_files, fetch_matching, files_anywhere, local_files, lost_files
 from decent_opt.checkpoint.files import Part, parts_in
 from decent_opt.checkpoint.manifest import MANIFEST
+from decent_opt.checkpoint.saves import SAVE_FILE, keep_latest_save
 from decent_opt.communication import Transport, agreement, control
 from decent_opt.communication.connect import disconnecting_on_error
 from decent_opt.errors import ConfigError
+from decent_opt.integrations._internal.hugging_face.save_ids import TRAINER_FILES, accelerate_files
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
@@ -51,6 +53,7 @@ _ACCELERATE_FILES = (
     "scaler.pt",
     "custom_checkpoint_*.pkl",
     "decent_opt.json",
+    SAVE_FILE,
 )
 _INCOMPLETE = f"a folder without {STATE_FILE}"
 
@@ -117,6 +120,8 @@ def agree_before_loading(accelerator: Accelerator) -> None:
             folder = Path(os.path.expanduser(input_dir))
             with agreement(control()) as fingerprint:
                 fingerprint["input_dir"] = f"{'a' if folder.is_dir() else 'no'} folder{_describe_parts(folder)}"
+            if accelerator.is_fsdp2:  # Its files are loaded before the hook below runs.
+                _fetch_accelerate_files(True, None, str(folder))
         return load(input_dir, *args, **kwargs)
 
     accelerator.load_state = load_state
@@ -125,8 +130,9 @@ def agree_before_loading(accelerator: Accelerator) -> None:
 
 def fetch_before_loading(accelerator: Accelerator) -> None:
     """Make `accelerator.load_state` fetch the files that Accelerate writes on one machine, and this rank's own."""
-    if _fetch_accelerate_files not in accelerator._load_model_state_pre_hook.values():
-        accelerator.register_load_state_pre_hook(_fetch_accelerate_files)
+    hooks = accelerator._load_model_state_pre_hook.values()
+    if not any(getattr(hook, "func", None) is _fetch_accelerate_files for hook in hooks):
+        accelerator.register_load_state_pre_hook(partial(_fetch_accelerate_files, accelerator.is_fsdp2))
 
 
 def fetch_best_weights(checkpoint: Path, has_shards: bool, transport: Transport) -> None:
@@ -136,7 +142,9 @@ def fetch_best_weights(checkpoint: Path, has_shards: bool, transport: Transport)
         return
     with agreement(transport):
         checkpoint.mkdir(exist_ok=True)
-    fetch_matching(checkpoint, [_WEIGHTS, "pytorch_model*", "adapter_*"] if transport.rank == 0 else [], transport)
+    keep_latest_save(checkpoint, TRAINER_FILES, transport)
+    patterns = [_WEIGHTS, "pytorch_model*", "adapter_*", SAVE_FILE]
+    fetch_matching(checkpoint, patterns if transport.rank == 0 else [], transport)
 
 
 def step_of(checkpoint: Path) -> int | None:
@@ -159,6 +167,7 @@ def part_with_model(checkpoint: Path) -> Part | None:
 
 def _fetch_trainer_files(checkpoint: Path, is_sharded: bool, transport: Transport) -> None:
     """Fetch the files that the Trainer itself reads. The engines fetch their shards when they load them."""
+    keep_latest_save(checkpoint, TRAINER_FILES, transport, is_complete(checkpoint))
     patterns = ["[!.]*", "*/adapter_*"]
     random_states = local_files(checkpoint, [RANDOM_STATES])
     unfinished = set() if is_complete(checkpoint) else local_files(checkpoint, patterns) - random_states
@@ -177,8 +186,9 @@ def _fetch_trainer_files(checkpoint: Path, is_sharded: bool, transport: Transpor
             path_inside(checkpoint, name).parent.mkdir(exist_ok=True)
 
 
-def _fetch_accelerate_files(models: object, folder: str) -> None:
+def _fetch_accelerate_files(is_fsdp2: bool, models: object, folder: str) -> None:
     transport = control()
+    keep_latest_save(Path(folder), accelerate_files(is_fsdp2), transport)
     fetch_matching(Path(folder), [*_ACCELERATE_FILES, f"random_states_{transport.rank}.pkl"], transport)
 
 

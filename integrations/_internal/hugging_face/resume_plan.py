@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from decent_opt.checkpoint.disks import listed
 from decent_opt.checkpoint.manifest import Manifest
+from decent_opt.checkpoint.saves import SAVE_FILE
 from decent_opt.integrations._internal.hugging_face.recovery_copy import COPY
 from decent_opt.integrations._internal.hugging_face.resume_check import PARTS, RANDOM_STATES, STATE_FILE
 from decent_opt.integrations._internal.hugging_face.run_file import RUN_FILE
@@ -22,7 +23,7 @@ SHARDS = (
     "optimizer_*/*",
 )
 _WEIGHTS = ("*model*.safetensors*", "pytorch_model.bin*", "pytorch_model-*.bin")  # only without shards
-_BESIDE_COPY = (STATE_FILE, RUN_FILE, "scaler.pt")
+_BESIDE_COPY = (STATE_FILE, RUN_FILE, SAVE_FILE, "scaler.pt")
 _STATE = (*_BESIDE_COPY, "optimizer.pt", "scheduler.pt", "latest", f"{PARTS}/*")
 
 

@@ -20,6 +20,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from decent_opt._patching import replaced
+from decent_opt.checkpoint.saves import SaveId, label_folder, label_random_state
 from decent_opt.communication import connect, control
 from decent_opt.config import Source
 from decent_opt.config.buckets import BUCKET_MB
@@ -27,9 +28,10 @@ from decent_opt.integrations._internal.deepspeed.sharding import answering_rank
 from decent_opt.integrations._internal.hugging_face.fsdp_files import files_on_every_host, gathered, gathered_from_cache
 from decent_opt.integrations._internal.hugging_face.layout import is_fsdp1, is_sharded, keeps_sharding
 from decent_opt.integrations._internal.hugging_face.recovery import Recovery
-from decent_opt.integrations._internal.hugging_face.resume_check import fetch_best_weights, step_of
+from decent_opt.integrations._internal.hugging_face.resume_check import STATE_FILE, fetch_best_weights, step_of
 from decent_opt.integrations._internal.hugging_face.round_metrics import RoundMetrics
 from decent_opt.integrations._internal.hugging_face.same_schedule import check_same_schedule
+from decent_opt.integrations._internal.hugging_face.save_ids import TRAINER_FILES
 from decent_opt.integrations._internal.hugging_face.saving import Saving, written_where_asked
 from decent_opt.integrations._internal.hugging_face.sharding import preparing_by_host
 from decent_opt.integrations.accelerate import decentralized
@@ -52,6 +54,7 @@ class TrainerHooks:
         resumed_from: The checkpoint that the Trainer has just loaded, until `begin` has handled it.
         connected: Whether the method has taken over the optimizer or the model. It cannot be replaced after that.
         recovery: Set during `train()` if that option is on.
+        run_id: The random ID of the latest call of `train()`, which all ranks share.
         saving: The votes on a checkpoint, which are active inside `saving_checkpoint`.
     """
 
@@ -62,6 +65,7 @@ class TrainerHooks:
         self.resumed_from: str | None = None
         self.connected = False
         self.recovery: Recovery | None = None
+        self.run_id = ""
         self.saving = Saving()
 
     @property
@@ -208,6 +212,23 @@ class TrainerHooks:
     def saving_checkpoint(self, folder: Path) -> AbstractContextManager[None]:
         """Return the context in which the Trainer writes a whole checkpoint."""
         return nullcontext()
+
+    def label_checkpoint(self, folder: Path) -> None:
+        """Store the ID of the save that begins, and mark an earlier one in its folder as incomplete."""
+        with self.saving.step():
+            if self.trainer.args.should_save:
+                (folder / STATE_FILE).unlink(missing_ok=True)
+                label_folder(folder, self._save_id)
+
+    def label_random_state(self, folder: str) -> None:
+        """Add the ID of the running save to the random state that this rank has just written."""
+        label_random_state(
+            Path(folder, TRAINER_FILES.random_state.format(self.trainer.args.process_index)), self._save_id
+        )
+
+    @property
+    def _save_id(self) -> SaveId:
+        return SaveId(self.run_id, self.trainer.state.global_step)
 
     def saving_optimizer(self, folder: str) -> AbstractContextManager[None]:
         """Return the context in which the Trainer writes the state of its optimizer and scheduler."""

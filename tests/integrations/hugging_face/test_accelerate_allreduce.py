@@ -98,7 +98,20 @@ def test_matches_plain_accelerate_with_hook_and_shares_its_checkpoints(ranks: Ra
     assert found["logs"] == {step: first["logs"][step] for step in (3, 4)}
     assert found["steps"] == STEPS
     files = [{path.name for path in Path(folder).iterdir()} for folder in (ours, plain)]
-    assert files[0] == files[1] | {"decent_opt.json"}
+    assert files[0] == files[1] | {"decent_opt.json", "decent_save.json"}
+
+
+def on_own_disk(rank: int, root: Path, hosts: str, data: int, resumes: bool) -> Tensor:
+    folder = str(root / hosts[rank] / "state")
+    torch.manual_seed(data + rank)
+    weights = train(data + rank, folder, False, folder if resumes else None)["weights"]
+    return torch.cat([weights, torch.rand(1)])
+
+
+def test_load_state_uses_only_the_later_save_after_hosts_have_swapped(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(on_own_disk, 2, (tmp_path, "ab", 10, False))
+    later = ranks.run(on_own_disk, 2, (tmp_path, "ba", 0, False))
+    assert all(map(torch.equal, ranks.run(on_own_disk, 2, (tmp_path, "ab", 0, True)), later))
 
 
 class Stream(IterableDataset[Tensor]):

@@ -250,7 +250,7 @@ def exchanged_with_plain(rank: int, folder: str) -> None:
     ours = run(root / "ours", BITS_4)
     plain = run(root / "plain", None, Trainer)
     files = [{path.name for path in (root / name / "checkpoint-3").iterdir()} for name in ("ours", "plain")]
-    assert files[0] == files[1] | {"decent_opt.json"}
+    assert files[0] == files[1] | {"decent_opt.json", "decent_save.json"}
     saved = [torch.load(root / name / "checkpoint-3" / "optimizer.pt") for name in ("ours", "plain")]
     assert saved[0]["param_groups"] == saved[1]["param_groups"]
     torch.testing.assert_close(saved[0]["state"], saved[1]["state"], rtol=0, atol=0)
@@ -284,6 +284,25 @@ def resumed_allreduce(rank: int, folder: str) -> None:
 @pytest.mark.parametrize("size", [2, pytest.param(3, marks=pytest.mark.long)])
 def test_resumes_bit_exactly_without_repeating_options(ranks: RankPool, tmp_path: Path, size: int) -> None:
     ranks.run(resumed_allreduce, size, (str(tmp_path),))
+
+
+def overwritten_on_other_host(rank: int, folder: str) -> None:
+    own, other = (Path(folder, host) for host in ("ab"[rank], "ba"[rank]))
+    run(own, BITS_4, learning_rate=0.1, seed=1)
+    stale = (Path(folder, "a") / "checkpoint-3" / "optimizer.pt").read_bytes()
+    later = run(other, BITS_4)
+    # In this order, each rank's disk has a random state of the earlier save, and that of rank 0 all its files.
+    assert torch.equal(flat(run(own, None, resume=own / "checkpoint-3").model), flat(later.model))
+
+    if rank == 1:  # No ID shows this, as in a checkpoint of an earlier release.
+        (own / "checkpoint-3" / "optimizer.pt").write_bytes(stale)
+        (own / "checkpoint-3" / ".decent_copies").unlink()
+    with pytest.raises(Disagreement, match="must resume with the same state, got different values of the optimizer's"):
+        run(own, None, resume=own / "checkpoint-3")
+
+
+def test_a_resume_never_mixes_two_saves(ranks: RankPool, tmp_path: Path) -> None:
+    ranks.run(overwritten_on_other_host, 2, (str(tmp_path),))
 
 
 def resumed_onebit(rank: int, folder: str) -> None:
