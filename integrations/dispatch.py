@@ -30,6 +30,7 @@ from decent_opt.config.sources import short_repr
 from decent_opt.errors import ConfigError
 from decent_opt.integrations import ddp
 from decent_opt.optim import Decentralized
+from decent_opt.replica.muon_bits import note_if_muon
 
 
 @overload
@@ -75,6 +76,9 @@ def decentralize(
     """
     if options.get("mesh") is None:
         options.pop("mesh", None)  # Only the FSDP integration knows this argument.
+    for one in optimizer if isinstance(optimizer, list | tuple) else [optimizer]:
+        if isinstance(one, torch.optim.Optimizer):  # The integration rejects anything else.
+            note_if_muon(one)
     return _integration_for(model, options)(model, optimizer, config=config, **options)
 
 

@@ -150,6 +150,11 @@ class DecentConfig(OptionSchema):
         return self.estimator == "cyclic" or self.weight_share != 1
 
     @property
+    def has_preset_bits(self) -> bool:
+        """Whether `bits` comes from the preset of `sparse`, which raises it for Muon's whole gradients."""
+        return self.algorithm == "sparse" and "bits" not in self.model_fields_set
+
+    @property
     def has_schedule(self) -> bool:
         """Whether the quantized collectives send different things in different steps: if sparse, or in a warm-up."""
         return self.is_sparse or (self.algorithm == "allreduce" and self.warmup_steps > 0)

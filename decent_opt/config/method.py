@@ -163,7 +163,10 @@ def _continued(config: DecentConfig, saved: SavedMethod) -> DecentConfig | None:
 
 def options_to_save(config: DecentConfig) -> dict[str, Any]:
     """Return a method's name and options as JSON values, with those of its preset spelled out."""
-    return _as_json(config.to_dict(with_preset=True))
+    options = config.to_dict(with_preset=True)
+    if config.has_preset_bits:  # A resumed run would take them for the user's choice.
+        del options["bits"]
+    return _as_json(options)
 
 
 def method_to_save(config: DecentConfig) -> dict[str, Any]:

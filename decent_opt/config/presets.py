@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+LOW_BITS = 2  # of the gradients that the presets of "sparse" and "cpd" send
+MUON_BITS = 4  # of those that they send whole for Muon (`replica/muon_bits.py`)
+
 # Every step sends a fragment of the model, which is mixed one step later instead of a whole period later.
 _CPD: Mapping[str, Any] = {"period": "auto", "topology": "auto", "parts": None, "scale_steps": True}
 
 PRESETS: Mapping[str, Mapping[str, Any]] = {
     "allreduce": {},
     "cpd": _CPD,
-    "sparse": {"estimator": "cyclic", "tau": "auto", "bits": 2, "weight_share": "auto"},
+    "sparse": {"estimator": "cyclic", "tau": "auto", "bits": LOW_BITS, "weight_share": "auto"},
     "onebit": {**_CPD, "period": 1},
     "pd": {},
     "cpd-paper": {},

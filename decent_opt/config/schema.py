@@ -85,7 +85,7 @@ class OptionSchema(BaseModel):
 
     A list of (from_step, p) pairs sets the period p for the steps after from_step. "auto", as in the preset of "cpd",
     fits it to the network, so that exchanges cost at most 5 % of the training time; "auto:share=0.1" allows 10 %.
-    If it is not given, "cpd" averages 2-bit gradients while the learning rate is too high for the weights.
+    If it is not given, "cpd" averages quantized gradients while the learning rate is too high for the weights.
     """
 
     topology: Annotated[Any, WithJsonSchema(TOPOLOGY_SCHEMA)] = "ring"
@@ -130,7 +130,10 @@ class OptionSchema(BaseModel):
     """
 
     bits: int = Field(default=4, ge=2, le=4)
-    """For "allreduce" and "sparse", the bits per gradient element."""
+    """For "allreduce" and "sparse", the bits per gradient element.
+
+    If it is not given, "sparse" uses 2, and 4 for the whole gradients of a model that Muon trains.
+    """
 
     lossless: bool = False
     """For "allreduce", whether gradients are sent unquantized. A sharded model still gains from its weight cache."""

@@ -40,7 +40,7 @@ class ExchangeState:
     """
 
     def __init__(self, bits: int = 4, lossless: bool = False, monitor: Monitor | None = None) -> None:
-        self.bits = bits
+        self._bits = bits
         self.lossless = lossless
         self.blocks: BlockAllReduce | None = None
         self.make_blocks: Callable[[DecentConfig, BufferBlocks | None], BlockAllReduce] | None = None
@@ -57,6 +57,11 @@ class ExchangeState:
         self.network = Network(workers=1, hosts=1)
 
     @property
+    def bits(self) -> int:
+        """The bits per element in the current exchange."""
+        return self._bits if self.sparse is None else self.sparse.bits
+
+    @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
         if self.sparse is not None and self.sparse.config.is_sparse:
@@ -69,7 +74,7 @@ class ExchangeState:
     @property
     def _options(self) -> str:
         """Like `method`, but without the shares that `sparse` has chosen for now."""
-        return f"sparse:tau=auto,bits={self.bits}" if self.sparse and self.sparse.auto else self.method
+        return f"sparse:tau=auto,bits={self._bits}" if self.sparse and self.sparse.auto else self.method
 
     @property
     def is_exact(self) -> bool:
@@ -78,7 +83,7 @@ class ExchangeState:
 
     def configure(self, config: DecentConfig) -> None:
         """Take the method from these options."""
-        self.bits = config.bits
+        self._bits = config.bits
         self.lossless = config.lossless
         self.blocks = None
         if config.has_random_blocks and self.make_blocks is not None:
@@ -103,7 +108,11 @@ class ExchangeState:
         self.monitor.report.reason = method.reason
         before = self._options
         running = self.blocks or self.sparse
-        if running is None or running.config != method.config:
+        if (
+            running is None
+            or running.config != method.config
+            or running.config.has_preset_bits != method.config.has_preset_bits
+        ):
             self.configure(method.config)
             self.monitor.report.configure_slices(method.config)
         if self._options != before:
@@ -147,7 +156,8 @@ class ExchangeState:
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
         if self.sparse is not None and self.sparse.config.is_sparse:
-            method = replace(method, algorithm="sparse", bits=self.bits / self.sparse.period, slices=self.sparse.period)
+            bits = self._bits / self.sparse.period if self.sparse.period > 1 else self.bits
+            method = replace(method, algorithm="sparse", bits=bits, slices=self.sparse.period)
             method = replace(method, weight_share=self.sparse.share, adapts=bool(self.sparse.auto))
         if self.sparse is not None:
             self.sparse.end_exchange(report)

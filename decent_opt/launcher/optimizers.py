@@ -26,6 +26,7 @@ from decent_opt.monitoring.activity import is_active
 from decent_opt.monitoring.optimizer_events import Order, members_of, subscribe
 from decent_opt.monitoring.optimizer_steps import has_gradient, observe_optimizers, trains
 from decent_opt.monitoring.process import is_decentralized, process
+from decent_opt.replica.muon_bits import follow_new_muons
 
 # By package and class name, so that no framework is imported.
 _WRAPPERS = {
@@ -46,6 +47,7 @@ def patch_loops() -> None:
     subscribe("before_step", Order.LAUNCHER, _before_step)
     subscribe("before_step", Order.LAUNCHER, lambda optimizer, _: check_loaded_state(optimizer, script.ddp_models))
     observe_optimizers()
+    follow_new_muons()
 
 
 def _before_step(optimizer: Optimizer, has_closure: bool) -> None:

@@ -1,4 +1,4 @@
-"""Average 2-bit gradients instead of taking local steps, while the learning rate is too high for the weights.
+"""Average quantized gradients instead of taking local steps, while the learning rate is too high for the weights.
 
 One worker's noise then does harm, as in training from scratch, and no period is short enough. The preset of `cpd`
 therefore applies the rule of `sparse` (`config/shares.py`), unless the options or the script set a period:
@@ -25,7 +25,6 @@ from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.local_steps.auto_period import AutoPeriod
 from decent_opt.local_steps.hosts import merge_adam_moments_
 from decent_opt.local_steps.known_updates import Group, Update, known_updates, uses_rate
-from decent_opt.local_steps.mean_gradients import BITS
 from decent_opt.local_steps.state.nonfinite import plain_tensors
 from decent_opt.local_steps.state.param_groups import STEP, WARMUP
 from decent_opt.local_steps.state.period_fit import follows_rate, is_rate_high, write_rate
@@ -34,6 +33,7 @@ from decent_opt.local_steps.step_scale import is_rms_due
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.replica.collectives import broadcast_
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.muon_bits import bits_for
 from decent_opt.replica.transports import ask_everyone
 from decent_opt.replica.weight_size import weight_sums
 
@@ -131,8 +131,9 @@ class HighRate:
         choice = f"taking local steps from step {step}"
         if is_high:
             options = report.spell(algorithm="cpd", period="auto")
+            bits = bits_for(self.algorithm.replica.stepping)
             choice = (
-                f"averaging {BITS}-bit gradients from step {step}, because the learning rate is too high for local "
+                f"averaging {bits}-bit gradients from step {step}, because the learning rate is too high for local "
                 f"steps; to take them anyway, use {options}"
             )
         reason = (

@@ -18,12 +18,13 @@ from decent_opt._compile import untraced
 from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam
 from decent_opt.local_steps.adam.local_correction import correct_second_moment_, note_before_step
 from decent_opt.local_steps.algorithm import Algorithm
-from decent_opt.local_steps.mean_gradients import BITS, ConnectMean, GradientMean, average_gradients_
+from decent_opt.local_steps.mean_gradients import ConnectMean, GradientMean, average_gradients_
 from decent_opt.local_steps.messages.stats import exact_average_stats
 from decent_opt.local_steps.peer_loss import Surviving
 from decent_opt.local_steps.state.param_groups import PERIOD, ROUND, STEP, WARMUP, round_is_due
 from decent_opt.local_steps.state.period_fit import is_rate_high
 from decent_opt.local_steps.uneven_data import UnevenData
+from decent_opt.replica.muon_bits import bits_for
 from decent_opt.replica.optimizer_step import Closure, Scaling, called, needs_closure, scaled_step
 
 logger = logging.getLogger(__name__)
@@ -81,7 +82,8 @@ class LocalStep:
     def quantized_mean(self) -> GradientMean:
         """The all-reduce of those steps. The first use with the present workers is collective."""
         if self._quantized is None or self._quantized.transports != self.algorithm.transports:
-            self._quantized = self._connect_mean(self.algorithm.transports, BITS, self.algorithm.bucket_bytes)
+            bits = bits_for(self.algorithm.replica.stepping)
+            self._quantized = self._connect_mean(self.algorithm.transports, bits, self.algorithm.bucket_bytes)
         return self._quantized
 
     def end_learning(self) -> None:

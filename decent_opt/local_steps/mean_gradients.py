@@ -30,8 +30,6 @@ from decent_opt.replica.transports import Transports
 
 logger = logging.getLogger(__name__)
 
-BITS = 2
-
 
 class GradientMean(Protocol):
     """A compressed mean over a worker's transports. `exchange/quantized_mean.py` implements it."""

@@ -1,6 +1,7 @@
 """The one owner of process-wide hooks on optimizers. It passes their events to all methods in a fixed order.
 
     event            listener's arguments      when
+    create           optimizer                 it has its parameter groups; a subclass's constructor is still running
     before_step      optimizer, has_closure    `step` begins, before the optimizer's own hooks
     before_update    optimizer                 after those hooks and the closure, so the gradients are complete
     after_update     optimizer                 the weights are updated, and no other hook has seen them
@@ -33,6 +34,7 @@ from decent_opt._patching import add_global_hook, on_revert, once, patch
 from decent_opt._private_api import OPTIMIZER_UPDATES
 
 Event = Literal[
+    "create",
     "before_step",
     "before_update",
     "after_update",
@@ -140,6 +142,7 @@ def _install_hooks() -> None:
 
 def _patch_methods(event: Event) -> None:
     for own_event, path, owner, name in (
+        ("create", "torch.optim.Optimizer", Optimizer, "__init__"),
         ("zero_grad", "torch.optim.Optimizer", Optimizer, "zero_grad"),
         ("zero_grad", "torch.nn.Module", nn.Module, "zero_grad"),
         ("load", "torch.optim.Optimizer", Optimizer, "load_state_dict"),

@@ -115,6 +115,8 @@ class RunReport:
         if config.estimator == "cyclic":
             own |= {"algorithm": "sparse", "bits": config.bits, "weight_share": config.weight_share}
             own = {name: value for name, value in own.items() if value != PRESETS["sparse"].get(name)}
+            if "bits" in config.model_fields_set:  # Unlike the preset's, they also apply to Muon.
+                own["bits"] = config.bits
             if "tau" in own and config.weight_share == FIXED_SHARES["weight_share"]:
                 del own["weight_share"]
         self._sparse_options = own if config.is_sparse else {}

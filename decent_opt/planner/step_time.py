@@ -20,6 +20,7 @@ from typing import NamedTuple
 from decent_opt.communication.link_probe import rung
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
 from decent_opt.config import DecentConfig
+from decent_opt.config.presets import MUON_BITS
 from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, most_slices, weight_share_for
 from decent_opt.config.values import HEADROOM, LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.planner import host_memory, memory, message_sizes
@@ -173,6 +174,8 @@ def _round(job: Job, link: Link) -> Step:
 def _quantized_bytes(job: Job, method: Method) -> float:
     """Return the bytes of quantized gradients that leave a host per step."""
     preset_bits = DecentConfig(algorithm=method.algorithm).bits
+    if job.optimizer == "muon" and method.period == 1:
+        preset_bits = MUON_BITS
     slices = method.period if method.caches_weights else 1
     bits = message_sizes.gradient_bits(job, preset_bits, method.shards(job), slices)
     if method.caches_weights:  # A reduce-scatter, which long accumulations repeat.

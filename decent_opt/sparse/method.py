@@ -3,6 +3,7 @@
     an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
                           the ranks vote on whether its steps are regular                              `pattern.py`
     a step begins         with `tau="auto"`, the ranks may change p, the rank and `weight_share`      `auto_share.py`
+                          before whole gradients, they may raise the bits for Muon               `whole_bits.py`
     an all-reduce sends   it asks for the `schedule`, and averages low-rank factors             `fresh_and_late.py`
     an exchange ends      the all-reduce's slices leave
 
@@ -49,6 +50,7 @@ from decent_opt.monitoring.optimizer_events import (
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.steps import StepCounter
 from decent_opt.replica.base_step import enclose_base_step, inherits_step
+from decent_opt.replica.muon_bits import follow_new_muons, is_muon
 from decent_opt.sparse.auto_share import AutoShare
 from decent_opt.sparse.carry import Carry
 from decent_opt.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
@@ -56,6 +58,7 @@ from decent_opt.sparse.optimizers import additive_class, momentum_of
 from decent_opt.sparse.pattern import StepPattern
 from decent_opt.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
 from decent_opt.sparse.usage import GradientUsage
+from decent_opt.sparse.whole_bits import WholeBits
 
 _PATIENCE = 100  # exchanges, which is more than most steps have
 _READ_EVERY = 32  # Regular accumulation waits for the GPU only once in so many steps.
@@ -70,6 +73,7 @@ class Sparse:
         steps: The counter that turns follow.
         has_attachment: Whether that counter is an attachment's, which reports the exchanges to it.
         period: The current p.
+        bits: The bits per element in the current exchange.
         auto: Chooses it, unless the options have fixed it.
         warmup_steps: The last step of `steps` that is not compressed, or 0.
         loss_scale: Returns the factor that the current gradients include.
@@ -131,6 +135,8 @@ class Sparse:
         self.sends_weights = sends_weights
         self.auto = AutoShare(levels, self.config.bits, sends_weights) if self.config.tau == "auto" else None
         self.period = 1 if self.auto else self.config.slices
+        self.bits = self.config.bits
+        self._whole = WholeBits(self.config, levels)
 
     @property
     def weight_share(self) -> float:
@@ -275,7 +281,20 @@ class Sparse:
             if self.auto.is_due(step):
                 self.wait_for_slices()
             self.period = self.auto.choose(step, self._earlier_steps, self.period)
-        return self.period if self.config.slices > 1 and self._delays and self.pattern.allows_slices() else 1
+        period = self.period if self.config.slices > 1 and self._delays and self.pattern.allows_slices() else 1
+        self.bits = self.config.bits if period > 1 else self._whole_bits(step)
+        return period
+
+    def _whole_bits(self, step: int) -> int:
+        """Return the bits of whole gradients. Collective if a vote on them is due."""
+        if self._whole.is_due(step):
+            self.wait_for_slices()
+            self._whole.vote(step, self.has_optimizer)
+            if self._whole.is_settled:
+                self._notes["bits"] = (
+                    f"whole gradients take {self._whole.bits} bits, because Muon trains worse with {self.config.bits}"
+                )
+        return self._whole.bits
 
     def _extend_streaks(self, keys: Iterable[Hashable]) -> bool:
         """Note that gradients are exchanged, and return whether all may be sliced and were in the previous step too."""
@@ -370,6 +389,12 @@ class Sparse:
         if self.ends_steps:
             self.steps.end_step()
 
+    def on_muon(self, optimizer: Optimizer) -> None:
+        """Note whether a Muon that is about to step trains this model."""
+        if not self._whole.has_muon:
+            tensors = list(_tensors_of(optimizer))
+            self._whole.has_muon = bool(self._own(optimizer) or self.weights.locate(tensors).keys() & tensors)
+
     def on_scale(self, scaler: GradScaler, is_new: bool) -> None:
         """Follow a scaler that scales a loss. A new one replaces the model's, unless that is used again."""
         if scaler is self._stepping_scaler or (is_new and self._scaler is not None):
@@ -461,6 +486,7 @@ def _is_wrapper(optimizer: Optimizer) -> bool:
 def _follow_optimizers() -> None:
     follow_scalers()
     _follow_scaled_losses()
+    follow_new_muons()
     subscribe("before_update", Order.METHOD, _before_update)
     subscribe("after_update", Order.METHOD, partial(_for_all_models, Sparse.after_update))
     subscribe("zero_grad", Order.METHOD, partial(_for_all_models, Sparse.on_zero_grad))
@@ -484,6 +510,8 @@ def _follow_scaled_losses() -> None:
 
 @untraced
 def _before_update(optimizer: Optimizer, is_in_base_step: bool = False) -> None:
+    if is_muon(optimizer):  # DeepSpeed's is also the wrapper of an Adam.
+        _for_all_models(Sparse.on_muon, optimizer)
     if _is_wrapper(optimizer):
         originals = getattr(optimizer, "inner_param_to_orig_param", {})  # of Megatron's offloaded weights
         _for_all_models(lambda model: model.weights.find(originals, originals))

@@ -77,15 +77,19 @@ def from_scratch(rank: int, make: Callable[..., Any], lr: float, options: dict[s
     return before - loss_of(model, -1, 256).item(), weights(model), 8 * sent / 20 / (2 * WIDTH**2)
 
 
-@pytest.mark.parametrize(
-    ("make", "lr"), [(AdamW, HIGH), (partial(AdamW, fused=True), 1e-3), (Muon, 0.02), (RMSprop, 3e-4)], ids=str
-)
+@pytest.mark.parametrize(("make", "lr"), [(AdamW, HIGH), (partial(AdamW, fused=True), 1e-3), (RMSprop, 3e-4)], ids=str)
 def test_a_high_rate_learns_as_with_exact_gradients_at_2_bits(make: Callable[..., Any], lr: float) -> None:
     found = run_ranks(from_scratch, 4, "loopback", (make, lr, {}))
     exact = run_ranks(from_scratch, 4, "loopback", (make, lr, {"warmup_steps": 20}))
     assert all(other[1] == found[0][1] for other in found)
     assert found[0][0] > 0.85 * exact[0][0]  # The quantizer adds noise to gradients that are mostly noise.
     assert 2 < found[0][2] / (2 * 3 / 4) < 2.5  # Each worker sends 2 (n - 1) / n messages, with their scales.
+
+
+def test_muon_gets_4_bits_at_a_high_rate() -> None:
+    found = run_ranks(from_scratch, 2, "loopback", (Muon, 0.02, {}))
+    assert found[0][1] == found[1][1]
+    assert 4 < found[0][2] < 4.5  # with the scales
 
 
 def exchanges(rank: int, make: Callable[..., Any], lr: float, options: dict[str, Any]) -> list[tuple[str, int]]:
