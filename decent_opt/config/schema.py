@@ -149,12 +149,15 @@ class OptionSchema(BaseModel):
     """Compare a sharded model's weights with their cache at every all-gather, not once per forward pass."""
 
     cache_device: Literal["cpu", "gpu"] | None = None
-    """Where a model that is sharded across hosts keeps its weight cache and held gradients. None means "cpu"."""
+    """Where a model that is sharded across hosts keeps its weight cache and held gradients.
+
+    None means "cpu", or "gpu" if the GPU shares the host's memory.
+    """
 
     cache_gb: float | None = Field(default=None, ge=0, le=1e6, allow_inf_nan=False)
     """The limit for the weight cache and held gradients, in GB per rank. The rest crosses the network at every use.
 
-    None means this rank's share of half the available host memory, and no limit on a GPU.
+    None means this rank's share of half the available host memory, and no limit on a GPU with its own memory.
     """
 
     cached_export: bool | list[str] = False
