@@ -26,6 +26,7 @@ from decent_opt.errors import ConfigError
 from decent_opt.exchange.attachment import Attachment
 from decent_opt.integrations._internal.broadcasts import is_readable
 from decent_opt.integrations._internal.duplicates import unmarked_parameters
+from decent_opt.monitoring.announcements import launcher_usage
 
 _COLUMNS = 64
 _CHUNK_ROWS = 2**16
@@ -79,7 +80,8 @@ class CopyCheck:
                 raise ConfigError(
                     f"Copies of a weight must stay equal, but those of {name} on ranks {dist.get_rank()} and {rank} "
                     "drift apart, because quantization amplifies the rounding errors of their gradients. Average that "
-                    "gradient over the tensor-parallel ranks after the backward pass, or use --config lossless."
+                    "gradient over the tensor-parallel ranks after the backward pass, or use "
+                    f"{launcher_usage().spell(lossless=True)}."
                 )
 
 

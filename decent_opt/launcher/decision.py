@@ -290,7 +290,7 @@ class Team:
         if self._would_drift(attachment):
             announcements.say(
                 f"This job trains uncompressed, so that weights which its ranks share stay equal: {obstacle} "
-                "A sharded model can keep its weight cache with --config lossless."
+                f"A sharded model can keep its weight cache with {announcements.launcher_usage().spell(lossless=True)}."
             )
         elif bits and not self._has_reported_bits:
             fast_network.report(bits, attachment)

@@ -16,6 +16,7 @@ from decent_opt.communication.bandwidth_test import (
     measure_bits_per_gpu,
 )
 from decent_opt.communication.warm_up import connect_reductions
+from decent_opt.config.switches import Switch
 from decent_opt.exchange.attachment import Attachment
 from decent_opt.monitoring import announcements
 from decent_opt.monitoring.job_sinks import write_event
@@ -78,10 +79,11 @@ def report(bits: float, attachment: Attachment) -> None:
     measured = f"NCCL's all-gather reached {bits / 1e9:.3g} Gbit/s per GPU"
     threshold = f"{FAST_BITS_PER_GPU / 1e9:.3g} Gbit/s"
     if steps_aside:
-        remedy = announcements.launcher_usage().spell(algorithm="allreduce")
+        usage = announcements.launcher_usage()
         line = (
             f"training with plain {attachment.adapter.info.name}, because {measured}, and compression is not expected "
-            f"to gain above {threshold}. To compress anyway, use {remedy}; to measure the difference, use --compare."
+            f"to gain above {threshold}. To compress anyway, use {usage.spell(algorithm='allreduce')}; to measure the "
+            f"difference, use {usage.spell_switch(Switch.COMPARE)}."
         )
     elif is_uncertain(bits):
         line = f"{measured}, where compression may or may not gain, so the first steps will measure both"

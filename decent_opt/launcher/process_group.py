@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import json
 import os
-import sys
 import time
 from contextlib import suppress
 from importlib import metadata
@@ -32,7 +31,8 @@ from decent_opt.integrations._internal.launcher_state import script
 from decent_opt.launcher.decision import current_job
 from decent_opt.launcher.environment import BOOTSTRAP
 from decent_opt.launcher.slurm import complete_variables
-from decent_opt.monitoring.activity import record_missing_ranks, report_as_first_rank
+from decent_opt.monitoring.activity import record_missing_ranks, record_rank, report_as_first_rank
+from decent_opt.monitoring.announcements import say
 from decent_opt.monitoring.process import process
 
 PATIENCE = 30.0  # Seconds until missing ranks are reported.
@@ -70,6 +70,7 @@ def patch_process_group() -> None:
 
 def join_ranks(is_new_group: bool) -> None:
     """Set up this process as a rank of the default process group, and wait for the others in `check_all_ranks`."""
+    record_rank()
     if dist.get_rank() == 0:
         report_as_first_rank()
     if dist.get_world_size() > 1 and dist.get_backend() not in ("fake", "mpi"):  # Those two have no real store.
@@ -107,9 +108,11 @@ def check_all_ranks(store: dist.Store, is_new_group: bool = True) -> None:
         record_missing_ranks(missing)
         # gloo connects all ranks in init_process_group. NCCL connects later, so the others may just be slow.
         if dist.get_backend() != "gloo" or not is_new_group:
-            print(f"decent-opt: still waiting for ranks {missing}. {_ADVICE}", file=sys.stderr, flush=True)
+            say(f"still waiting for ranks {missing}, which are slow to start or run without decent-opt.")
             missing = _missing_ranks(store, keys, time_limit() or dist.default_pg_timeout.total_seconds())
             record_missing_ranks(missing)
+            if not missing:
+                say("all ranks have now started under decent-opt.")
         if missing:
             raise Disagreement(f"All ranks must run under decent-opt, but ranks {missing} do not. {_ADVICE}")
     for rank, value in enumerate(store.multi_get(keys)):

@@ -35,7 +35,7 @@ from decent_opt.launcher.fork_server import pass_options
 from decent_opt.launcher.install import is_installed
 from decent_opt.launcher.messages import print_rank0, tell_off
 from decent_opt.launcher.process_group import join_ranks
-from decent_opt.monitoring.activity import ENABLED, create_own_marker, is_ray_worker
+from decent_opt.monitoring.activity import ENABLED, UNDER_LAUNCHER, create_own_marker, is_ray_worker
 from decent_opt.monitoring.announcements import say
 
 # The classes whose instances get their method when they are created, as (module, class) -> description.
@@ -73,7 +73,7 @@ def enable_here(config: Source) -> None:
 
     export_flags(NO_FLAGS, options)
     export_layers(layers)
-    os.environ.setdefault(ENABLED, "")
+    os.environ.setdefault(ENABLED, "" if is_first else UNDER_LAUNCHER)
     if MARKER not in os.environ:
         _watch_activity()
     if not dist.is_initialized():  # This process may still start the ranks.

@@ -31,7 +31,8 @@ _REMOTE_LAUNCHERS = frozenset(
     {"accelerate", "deepspeed", "horovodrun", "mpiexec", "mpirun", "pdsh", "salloc", "sbatch", "srun", "ssh"}
 )
 _REMEDY = "If a job script sets PYTHONPATH, make it keep the old value, or call decent_opt.enable()."
-_PATIENCE_SECONDS = 120.0  # for the first rank to start
+_BOOTSTRAP = os.fsencode(Path(__file__).parent / "bootstrap")  # as in environment.py
+_PATIENCE_SECONDS = 120.0  # between looks at the command's processes, until a rank has started
 _POLL_SECONDS = 0.02
 
 
@@ -109,14 +110,51 @@ def _may_be_remote(command: Sequence[str]) -> bool:
     return any(os.path.basename(word) in _REMOTE_LAUNCHERS for word in command)
 
 
-def _report_if_not_loaded(marker: str) -> None:
-    with suppress(OSError):
-        if not Path(marker).read_text("ascii"):
-            print(
-                f"decent-opt: no rank on this host has loaded decent-opt after {_PATIENCE_SECONDS:g} s, so any that "
-                f"trains here is not compressed. {_REMEDY}",
-                file=sys.stderr,
-            )
+def _report_if_not_loaded(pid: int, marker: str) -> bool:
+    """Name a process that runs torch beyond the launcher's reach, and return whether to look again later.
+
+    Time alone proves nothing, because a job may download or tokenize for hours before it starts its ranks.
+    """
+    try:
+        if Path(marker).read_text("ascii"):
+            return False
+    except OSError:
+        return False
+    if (found := next(filter(_runs_torch_without_us, _process_tree(pid)), None)) is None:
+        return True
+    print(
+        f"decent-opt: process {found} has loaded torch without decent-opt. If it trains, it does so uncompressed. "
+        f"{_REMEDY}",
+        file=sys.stderr,
+    )
+    return False
+
+
+def _process_tree(root: int) -> list[int]:
+    """Return a process and its descendants. Without /proc, as on macOS, it has none."""
+    children: dict[int, list[int]] = {}
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError, IndexError):
+            parent = int((folder / "stat").read_bytes().rpartition(b")")[2].split()[1])
+            children.setdefault(parent, []).append(int(folder.name))
+    tree = [root]
+    for pid in tree:
+        tree += children.pop(pid, [])
+    return tree
+
+
+def _runs_torch_without_us(pid: int) -> bool:
+    """Return whether a process has loaded torch but not our sitecustomize, given that no rank has recorded itself."""
+    try:
+        if b"libtorch" not in Path(f"/proc/{pid}/maps").read_bytes():
+            return False
+        entries = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    except OSError:
+        return False
+    variables = {name: value for name, equals, value in (entry.partition(b"=") for entry in entries) if equals}
+    if not variables:  # It has overwritten them with its title.
+        return False
+    return b"LOCAL_RANK" in variables or _BOOTSTRAP not in variables.get(b"PYTHONPATH", b"").split(b":")
 
 
 def _start_watcher(marker: str, command: Sequence[str]) -> None:
@@ -143,10 +181,9 @@ def _watch(pid: int, marker: str, command: Sequence[str]) -> None:
         with suppress(OSError):
             os.close(descriptor)
     events = _exit_descriptor(pid)
-    if not _wait_for_exit(pid, events, _PATIENCE_SECONDS):
-        if not _may_be_remote(command):
-            _report_if_not_loaded(marker)
-        _wait_for_exit(pid, events, None)
+    is_looking = not _may_be_remote(command)
+    while not _wait_for_exit(pid, events, _PATIENCE_SECONDS if is_looking else None):
+        is_looking = _report_if_not_loaded(pid, marker)
     forget_in_deepspeed_env()
     report_if_inactive(marker, command)
 

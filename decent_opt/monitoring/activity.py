@@ -22,6 +22,7 @@ from decent_opt.config.switches import why_off
 from decent_opt.monitoring.process import process
 
 ENABLED = "PYTHON_DECENT_OPT_ENABLED"  # Set by `decent_opt.enable`.
+UNDER_LAUNCHER = "launched"  # its value if `decent-opt run` had already activated the process
 
 
 def create_own_marker() -> str:
@@ -57,6 +58,11 @@ def active_on_error() -> Iterator[None]:
 def mark_active() -> None:
     """Keep the launcher from reporting at its end that decent-opt never became active."""
     _append("active")
+
+
+def record_rank() -> None:
+    """Record a rank that has loaded decent-opt. One that a script has spawned has no variable that would tell."""
+    _append("rank")
 
 
 def record_missing_ranks(ranks: Sequence[int]) -> None:

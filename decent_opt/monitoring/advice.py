@@ -52,6 +52,17 @@ def one_host_advice(alone: float, step: float, network: Network, is_sharded: boo
     return f"if the model fits, {advice}" if spans_hosts else advice
 
 
+def no_sync_advice(passes: int, usage: Usage) -> str:
+    """Return the advice for a script that averages its gradients in each of a step's backward passes."""
+    remedy = "no_sync() around all backward passes but the last"
+    if usage is Usage.HOROVOD:
+        remedy = f"backward_passes_per_step={passes} with one synchronize()"
+    return (
+        f"gradients cross the network {passes} times per optimizer step; unless the script reads them in between, "
+        f"{remedy} would save {1 - 1 / passes:.0%} of their traffic"
+    )
+
+
 def foreign_traffic_notice(replicas_option: str | None) -> str:
     """Return the notice that most of a host's bytes are not decent-opt's. The option is for a sharded model."""
     notice = (
@@ -113,7 +124,5 @@ def _sparse_options(method: Method, usage: Usage) -> str | None:
         return stronger if method.slices < 4 else None
     if method.slices >= MOST_SLICES_OF_REPLICAS:
         return None
-    if usage is Usage.HOROVOD:
-        return "compression=SparseCompression()"
     is_fixed = method.algorithm == "sparse" and not method.has_weights  # The preset knows what the rate allows.
     return usage.spell(algorithm="sparse", tau="auto") if is_fixed else usage.spell(algorithm="sparse")

@@ -8,9 +8,10 @@ from __future__ import annotations
 import os
 import sys
 
-from decent_opt.monitoring.activity import ENABLED, is_ray_worker
+from decent_opt.config.layers import Priority, process_layers
+from decent_opt.monitoring.activity import ENABLED, UNDER_LAUNCHER, is_ray_worker
 from decent_opt.monitoring.process import Announcement, process
-from decent_opt.monitoring.usage import Usage
+from decent_opt.monitoring.usage import Usage, has_command_config
 
 VARIABLE = "DECENT_OPT_REPORT"
 
@@ -58,6 +59,10 @@ def confirm(report: object, method: str) -> None:
     """Print the lines that were held for a report whose method has run, and drop those that name another method."""
     for line in take_lines(report, method):
         say(line)
+    if process.bypassed and (report in process.bypassed or None in process.bypassed):
+        scope = "to earlier steps" if report in process.bypassed else "to earlier steps, or to another model"
+        process.bypassed = [other for other in process.bypassed if other not in (None, report)]
+        say(f"gradients now pass through decent-opt. The earlier warning applies only {scope}.")
 
 
 def take_lines(report: object, method: str) -> list[str]:
@@ -111,14 +116,26 @@ def may_be_bypassed() -> bool:
     return process.is_attached or is_awaiting_gradients()
 
 
-def warn_nothing_compressed(sentence: str) -> None:
-    """Say that gradients bypass the method, even if the report is silenced."""
+def warn_nothing_compressed(sentence: str, report: object = None) -> None:
+    """Say that gradients bypass the method, even if the report is silenced. `confirm` takes it back if that ends.
+
+    Args:
+        report: That of the model, if the warning is about one.
+    """
     process.has_warned = True
+    process.bypassed.append(report)
     say(sentence)
 
 
 def launcher_usage() -> Usage:
     """Return how the user of an unmodified training loop passes options."""
-    if ENABLED not in os.environ:
+    if ENABLED not in os.environ or has_command_config():
         return Usage.LAUNCHER
+    own = next((layer.name for layer in process_layers() if layer.priority is Priority.ENABLE), None)
+    if own is None and os.environ[ENABLED] == UNDER_LAUNCHER:
+        return Usage.LAUNCHER
+    if own is not None and own.startswith("--decent_opt "):  # A recipe names the source that its user has typed.
+        return Usage.FLAG
+    if own is not None and own.startswith("decent_opt in "):
+        return Usage.JOB_FILE
     return Usage.RAY if is_ray_worker() else Usage.ENABLE

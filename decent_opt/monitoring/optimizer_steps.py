@@ -66,7 +66,7 @@ def check_step(optimizer: Optimizer) -> None:
     fact = f"the first steps of {type(optimizer).__name__} sent no gradients"
     for module in list(process.ddp_reports):
         if trains(optimizer, module) and not _has_other_method(module):
-            del process.ddp_reports[module]
+            report = process.ddp_reports.pop(module)
             name = type(module).__name__
             warning = (
                 f"{name} is not compressed: {fact} through decent-opt. Most likely the script does not call its "
@@ -74,7 +74,7 @@ def check_step(optimizer: Optimizer) -> None:
                 "remove any all-reduce of gradients from the script."
             )
             raise_if_required(warning)
-            warn_nothing_compressed(warning)
+            warn_nothing_compressed(warning, report)
     if is_awaiting_gradients():
         warn_nothing_compressed(
             f"gradients are not compressed: {fact} through decent-opt. Most likely the script reduces them with its "

@@ -44,6 +44,7 @@ class Process:
     is_attached: bool = False
     has_started: bool = False
     has_warned: bool = False  # that nothing is compressed
+    bypassed: list[object] = field(default_factory=list)  # the reports that such a warning stands for; None for any
     launcher_reason: str | None = None  # for the next report that starts
     announcements: list[Announcement] = field(default_factory=list)  # which no report has confirmed yet
     said: set[str] = field(default_factory=set)  # the keys of `say_once`

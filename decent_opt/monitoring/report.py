@@ -25,7 +25,7 @@ from decent_opt.config.method_rules import SHARDING_OPTIONS, is_active
 from decent_opt.config.presets import PRESETS
 from decent_opt.config.shares import FIXED_SHARES, most_slices
 from decent_opt.monitoring import announcements, job_sinks, job_times
-from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice, one_host_advice
+from decent_opt.monitoring.advice import advice_for_run, foreign_traffic_notice, no_sync_advice, one_host_advice
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.costs import Costs
 from decent_opt.monitoring.description import Method, Network
@@ -91,6 +91,7 @@ class RunReport:
         self._finished_at = 0
         self._is_early_done = False
         self._is_advised = False
+        self._accumulations: int | None = 0  # in this step, or None once `no_sync` was advised
         self._chosen_slices: int | None = None  # by `tau="auto"`
         self._has_noted_traffic = False
         self._is_new = True
@@ -138,8 +139,7 @@ class RunReport:
     @property
     def replicas_option(self) -> str:
         """How this user asks for one replica per host."""
-        has_option = self.usage in (Usage.LAUNCHER, Usage.ENABLE, Usage.RAY)
-        option = self.spell(shard_group_size="host") if has_option else "a replica per host"
+        option = self.spell(shard_group_size="host") if self.usage.is_unmodified_loop else "a replica per host"
         return self.info.replicas_setting or option
 
     @property
@@ -196,6 +196,11 @@ class RunReport:
         """Count all costs since the last record of a model that may never have another, such as a reference model."""
         process.unrecorded.include(self._measurement.count_unrecorded(costs))
 
+    def count_accumulation(self) -> None:
+        """Note that the running exchange has averaged gradients that included the result of an earlier one."""
+        if self._accumulations is not None and self._measurement.exchanges:  # Otherwise a step lies between them.
+            self._accumulations += 1
+
     def end_exchange(self, method: Method) -> None:
         """End an exchange of gradients. A step has several if the script sends them in every micro-batch."""
         if self._measurement.is_paused:
@@ -210,6 +215,9 @@ class RunReport:
 
     def end_optimizer_step(self) -> None:
         """Count a step if gradients were exchanged since the last one."""
+        if self._accumulations:
+            self.note(f"advice: {no_sync_advice(self._accumulations + 1, self.usage)}")
+            self._accumulations = None
         if self._measurement.exchanges:
             self._leave_idle_leader()
             self._count_step(is_steady=True)
@@ -419,7 +427,8 @@ class RunReport:
         elif self._network.prints:
             announcements.warn_nothing_compressed(
                 "gradients are not compressed: the first step quantized none. Most likely they are sparse, or a hook "
-                f"or a setting makes {self.info.name or 'the engine'} reduce them in a way of its own."
+                f"or a setting makes {self.info.name or 'the engine'} reduce them in a way of its own.",
+                self,
             )
         if self.sharding_options and not self.is_sharded:
             self.note(f"ignoring {' and '.join(self.sharding_options)}, because the model is not sharded across hosts")

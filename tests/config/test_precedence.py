@@ -16,12 +16,15 @@ import torch
 
 from decent_opt import ConfigError, DecentConfig, Decentralized, QuantizedState, enable
 from decent_opt.config import merge as merging
-from decent_opt.config.layers import INHERITED, Layer, Priority, export_layers
+from decent_opt.config.layers import INHERITED, Layer, Layers, Priority, export_layers
 from decent_opt.config.merge import merge
 from decent_opt.config.method import SavedMethod, resolve_method
 from decent_opt.config.sources import VARIABLE
+from decent_opt.config.switches import Switch
 from decent_opt.integrations._internal.deepspeed.block_options import with_block
 from decent_opt.launcher import activation, environment, running_process
+from decent_opt.monitoring.activity import ENABLED
+from decent_opt.monitoring.announcements import launcher_usage
 from decent_opt.monitoring.usage import Usage
 
 # The order of docs/configuration.md, and how a warning names each source if it sets bits=2.
@@ -51,7 +54,7 @@ def new_process() -> Iterator[None]:
         mock.patch.object(activation, "apply_patches"),
         mock.patch.multiple(running_process, **stubs),
     ):
-        for name in ("RANK", VARIABLE, INHERITED):
+        for name in ("RANK", VARIABLE, INHERITED, ENABLED):
             os.environ.pop(name, None)
         yield
 
@@ -287,9 +290,44 @@ def test_advice_does_not_repeat_a_source_that_it_leaves_in_place() -> None:
     os.environ[VARIABLE] = '{"host_size": 1}'
     environment.export_options("allreduce")
     assert Usage.LAUNCHER.spell(algorithm="sparse") == "decent-opt run --config sparse"
-    assert Usage.KEYWORDS.spell(bits=2) == "bits=2"
 
 
 def test_advice_survives_a_deleted_options_file(tmp_path: Path) -> None:
     os.environ[VARIABLE] = str(tmp_path / "deleted.yaml")
     assert Usage.RAY.spell(bits=2) == """DECENT_OPT_CONFIG='{"bits": 2}' in Ray's env_vars"""
+
+
+def recipe_source(name: str) -> Layers:
+    return Layers((Layer(Priority.FLAG, name, "lossless"),))
+
+
+@pytest.mark.parametrize(
+    ("command", "argument", "expected"),
+    [
+        ("lossless", None, "decent-opt run --config '{}'"),
+        ("lossless", {"timeout": 5}, "decent-opt run --config '{}'"),
+        (None, "lossless", "decent_opt.enable('{}')"),
+        (None, recipe_source("--decent_opt lossless"), "--decent_opt '{}'"),
+        (None, recipe_source("decent_opt in job.yaml"), "decent_opt: {} in the job file"),
+    ],
+)
+def test_advice_names_the_source_that_the_user_has_typed(command, argument, expected) -> None:
+    environment.export_options(command)
+    enable(argument)
+    options = '{"algorithm": "allreduce", "lossless": true, "micro_batches": 4}'
+    assert launcher_usage().spell(micro_batches=4) == expected.format(options)
+    assert launcher_usage().spell_switch(Switch.COMPARE) == ("--compare" if command else "DECENT_OPT_COMPARE=1")
+
+
+def test_advice_names_the_launcher_if_the_script_only_calls_enable() -> None:
+    with mock.patch("decent_opt.launcher.running_process.is_installed", return_value=True):
+        enable()
+    assert launcher_usage() is Usage.LAUNCHER
+
+
+def test_advice_names_no_source_that_the_command_would_override() -> None:
+    assert Usage.TRAINER.spell(algorithm="sparse") == 'decent_opt={"algorithm": "sparse"}'
+    environment.export_options("allreduce")
+    assert Usage.TRAINER.spell(algorithm="sparse") == "decent-opt run --config sparse"
+    assert Usage.HOOK.spell(bits=2) == "QuantizedState(bits=2)"  # It ignores the command.
+    assert Usage.HOROVOD.spell(algorithm="sparse", tau=0.5) == "compression=SparseCompression(tau=0.5)"

@@ -191,9 +191,18 @@ def test_a_rank_without_the_launcher_is_named(
     forget_reports()
     with pytest.raises(Disagreement, match=r"ranks \[1\] do not\. Put `decent-opt run --` in front"):
         check_as_rank_0_of_2(dist.HashStore(), backend)
-    assert ("still waiting for ranks [1]" in capsys.readouterr().err) == (backend == "nccl")
+    assert ("still waiting for ranks [1], which are slow" in capsys.readouterr().err) == (backend == "nccl")
     supervisor.report_if_inactive(str(marker), ["torchrun"], 1)
     assert capsys.readouterr().err.startswith("decent-opt: the job failed because ranks [1] did not start")
+
+
+def test_a_slow_rank_is_not_blamed(capsys: pytest.CaptureFixture[str]) -> None:
+    store = mock.Mock(multi_get=lambda keys: [store.set.call_args.args[1].encode()] * len(keys))
+    with mock.patch("decent_opt.launcher.process_group._missing_ranks", side_effect=[[1], []]):
+        check_as_rank_0_of_2(store, "nccl")
+    waiting, arrived = capsys.readouterr().err.splitlines()
+    assert "in front of the command" not in waiting
+    assert arrived == "decent-opt: all ranks have now started under decent-opt."
 
 
 def test_a_rank_with_another_version_is_named() -> None:

@@ -161,16 +161,56 @@ def test_the_report_at_the_end(tmp_path: Path, command: list[str], events: str, 
     assert errors.count("\n") == bool(messages)
 
 
-@pytest.mark.parametrize("events", ["", "rank\n"])
+# It prepares for several of the watcher's looks. A mapped file of this name then stands for torch.
+LOAD_TORCH = """
+import mmap, sys, time
+time.sleep(0.2)
+with open(sys.argv[1], "w+b", buffering=0) as file:
+    file.write(b"0")
+    library = mmap.mmap(file.fileno(), 0)
+deadline = time.monotonic() + float(sys.argv[2])
+while time.monotonic() < deadline and not open("errors").read():
+    time.sleep(0.02)
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+@pytest.mark.parametrize(
+    ("events", "library", "variables", "is_reported"),
+    [
+        pytest.param("", "libtorch.so", {"PYTHONPATH": BOOTSTRAP}, False, id="tokenizing"),
+        pytest.param("", "data", {"PYTHONPATH": "."}, False, id="downloading"),
+        pytest.param("rank\n", "libtorch.so", {"PYTHONPATH": "."}, False, id="a rank's child"),
+        pytest.param("", "libtorch.so", {"PYTHONPATH": "."}, True, id="overwritten path"),
+        pytest.param("", "libtorch.so", {"PYTHONPATH": BOOTSTRAP, "LOCAL_RANK": "0"}, True, id="ignored path"),
+    ],
+)
 @pytest.mark.parametrize("prelude", ["", "import os; vars(os).pop('pidfd_open', None); "], ids=["pidfd", "polling"])
-def test_a_job_that_does_not_load_us_is_reported_while_it_runs(tmp_path: Path, events: str, prelude: str) -> None:
+def test_a_running_job_is_reported_only_if_it_has_torch_without_us(
+    tmp_path: Path, events: str, library: str, variables: dict[str, str], is_reported: bool, prelude: str
+) -> None:
     (tmp_path / "marker").write_text(events, "ascii")
-    code = prelude
-    code += "import sys, supervisor; supervisor._PATIENCE_SECONDS = 0.001; supervisor.main(sys.argv[1], sys.argv[2:])"
-    words = [sys.executable, "-S", "-c", code, str(tmp_path / "marker"), "sleep", "0.3"]
-    done = subprocess.run(words, cwd=Path(supervisor.__file__).parent, capture_output=True, text=True, check=True)
-    assert done.stderr.startswith("decent-opt: no rank on this host has loaded") == (not events)
-    assert "never became active" in done.stderr
+    code = f"{prelude}import sys; sys.path.insert(0, {str(Path(supervisor.__file__).parent)!r}); import supervisor; "
+    code += "supervisor._PATIENCE_SECONDS = 0.03; supervisor.main(sys.argv[1], sys.argv[2:])"
+    child = [
+        "sh",
+        "-c",
+        '"$@"; true',
+        "sh",
+        sys.executable,
+        "-S",
+        "-c",
+        LOAD_TORCH,
+        library,
+        "30" if is_reported else "0.2",
+    ]
+    words = [sys.executable, "-S", "-c", code, "marker", *child]
+    # The pipe keeps the test waiting for the watcher, and the file lets the child end once it has been reported.
+    command = ["sh", "-c", ': > errors; "$@" 2>&1 | tee errors', "sh", *words]
+    done = subprocess.run(command, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True, check=True)
+    *earlier, last = done.stdout.splitlines()
+    assert ["has loaded torch without decent-opt" in line for line in earlier] == [True] * is_reported
+    assert "never became active" in last
 
 
 def test_later_deepspeed_runs_are_not_patched(tmp_path: Path) -> None:

@@ -296,7 +296,8 @@ def _warn_of_plain(ddp: DistributedDataParallel, hook: Hook, monitor: Monitor) -
     if ddp.process_group.rank() == 0:
         announcements.warn_nothing_compressed(
             f"{type(ddp.module).__name__} is not compressed by decent-opt: its communication hook {hook.name} runs "
-            "unchanged, because only torch's averaging hooks over the model's own ranks can be replaced."
+            "unchanged, because only torch's averaging hooks over the model's own ranks can be replaced.",
+            monitor.report,
         )
 
 
