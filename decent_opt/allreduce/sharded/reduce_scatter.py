@@ -61,9 +61,11 @@ class Slicing(Protocol):
 class Quantization(Protocol):
     """How gradients are sent now, which a checkpoint may change. `ExchangeState` implements and documents it."""
 
-    bits: int
     lossless: bool
     meter: Meter
+
+    @property
+    def bits(self) -> int: ...
 
     @property
     def is_exact(self) -> bool: ...
