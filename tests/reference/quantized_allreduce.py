@@ -130,7 +130,7 @@ def _hadamard_matrix() -> Tensor:
 def _seed(row_max: Tensor, sender: int) -> int:
     """Return the seed that the format derives from the sender and from the float32 bits of a tile's row maxima."""
     words = row_max.flatten().float().view(torch.int32).tolist()
-    return _lowbias32(sum(_lowbias32(word + row) for row, word in enumerate(words)) + sender * _GOLDEN_RATIO)
+    return _lowbias32(sum(_lowbias32(word + row) for row, word in enumerate(words)) + sender * _GOLDEN_RATIO) // 2
 
 
 def _random_signs(seed: int) -> Tensor:
