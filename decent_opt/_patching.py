@@ -46,8 +46,12 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
         ("torch.amp.GradScaler", "scale", "Find the scaler of each backward pass."),
         ("torch.optim.Optimizer", "__init__", "Notice a Muon, whose first gradients need more bits under sparse."),
         ("torch.optim.Optimizer", "step", "Only in a class such as Adam whose step is extended: isolate its update."),
-        ("torch.optim.Optimizer", "zero_grad load_state_dict", "Drop delayed gradients that no longer apply."),
-        ("torch.nn.Module", "zero_grad load_state_dict", "Do the same for a module."),
+        ("torch.optim.Optimizer", "load_state_dict", "Drop delayed gradients that no longer apply."),
+        ("torch.nn.Module", "load_state_dict", "Do the same for a module."),
+    ],
+    "With sparse, or once a script has zeroed its gradients in place": [
+        ("torch.optim.Optimizer", "zero_grad", "Learn that gradients are cleared, without waiting for the GPU."),
+        ("torch.nn.Module", "zero_grad", "Do the same for a module."),
     ],
     "Under the launcher": [
         ("torch.distributed", "init_process_group", "Check that all ranks run under the launcher."),

@@ -7,7 +7,8 @@ It checks that all ranks have the same layout, and passes each buffer to the mod
     blocks       samples m/n blocks of it                                  `sparsification/allreduce.py`
 
 Every integration thus has all three, and a run can change to the method of its checkpoint while it is attached to a
-model. On a long link, the messages of several buckets travel together (`collectives/transfers.py`).
+model. Each method gets only what is new in a gradient that was averaged before (`running_sums.py`). On a long link,
+the messages of several buckets travel together (`collectives/transfers.py`).
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
+from decent_opt.exchange.running_sums import Difference, Earlier, RunningSums
 from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import Monitor
 
@@ -72,6 +74,7 @@ class QuantizedAllReduce:
 
     Attributes:
         state: The method and the records, which the model's sharded collectives share.
+        running_sums: Keeps the earlier means that the script's gradients still include.
         closes_transports: Whether `close` closes the transports, which it must not if they serve others too.
         on_close: Functions that release the model's other connections.
         timer: Times the exchanges where the host does not wait for them, as with NCCL. A caller that averages on a
@@ -105,6 +108,7 @@ class QuantizedAllReduce:
         self.monitor = self.state.monitor
         self.meter = self.state.meter
         self.timer = self.meter.timer
+        self.running_sums = RunningSums(self.levels)
         self.closes_transports = True
         self.on_close: list[Callable[[], None]] = []
         self._background = Background(transport)
@@ -216,26 +220,35 @@ class QuantizedAllReduce:
         matrices: tuple[Matrix, ...],
         parameters: Sequence[Hashable],
         schedule: Schedule | None,
+        earlier: list[Earlier],
         is_queued: bool,
     ) -> None:
         self._check_layout(matrices, buffer.dtype, buffer.device)
         self.meter.costs.has_gradients = True
+        difference = Difference(buffer, earlier, self._exact_mean, self.size)
         if self.blocks is not None:
+            self._queue.add(difference.subtract(), 0, buffer.device)
+            self._queue.finish()
             self._average_blocks(self.blocks, buffer, matrices, parameters)
+            difference.add()
             return
         parts = self._quantized.partitions(matrices, self.bits, buffer.dtype, buffer.device)
         self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
         is_exact = self.state.is_exact
+        steps = None
         if schedule is not None and (sparse := self._sparse) is not None:
             sparse.count(buffer, matrices)
             keys = [None if key in sparse.dense_keys else key for key in parameters]
             delayed = sparse.replicas_over(self.transport, self._reduction, self.meter)
-            if steps := delayed.average(buffer, list(zip(keys, matrices, strict=True)), schedule, is_exact):
-                # Factors are so small that a long link combines them until the backward pass ends.
-                self._queue.add(steps, len(buffer) * self.bits // 8 if schedule.period == 1 else 0, buffer.device)
-                if not is_queued:
-                    self._queue.finish()
-                return
+            steps = delayed.average(buffer, list(zip(keys, matrices, strict=True)), schedule, is_exact)
+        if steps or earlier:
+            # Factors are so small that a long link combines them until the backward pass ends.
+            nbytes = len(buffer) * self.bits // 8 if schedule is None or schedule.period == 1 else 0
+            steps = steps or self._reduction(buffer, matrices, is_exact)
+            self._queue.add(difference.around(steps), nbytes, buffer.device)
+            if not is_queued:
+                self._queue.finish()
+            return
         for part in parts:
             if is_queued:
                 numel = max(span.stop - span.start for span in part.spans)
@@ -245,6 +258,9 @@ class QuantizedAllReduce:
                 for sends, receives in self._quantized.steps(buffer, part, is_exact, self._scratch.take):
                     self.meter.send_and_receive(self.transport, dict(sends), dict(receives))
             self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
+
+    def _exact_mean(self, vector: Tensor) -> Steps:
+        return self._reduction(vector, [Matrix(0, 1, len(vector))], True)
 
     def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], is_exact: bool) -> Steps:
         parts = self._quantized.partitions(tuple(matrices), self.bits, buffer.dtype, buffer.device)
@@ -285,7 +301,9 @@ class QuantizedAllReduce:
                 for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
                     buffer, matrices, copy_back = flattened(bucket)
                     keys = [parameter_of[tensor] for tensor in bucket]
-                    self._average(buffer, matrices, keys, self._schedule(keys, is_cumulative=True), self.combines)
+                    schedule = self._schedule(keys)
+                    earlier = self._earlier(keys, matrices, schedule)
+                    self._average(buffer, matrices, keys, schedule, earlier, self.combines)
                     if copy_back is not None:
                         self._queue.then(copy_back, buffer.nbytes)
                 for tensor in tensors:
@@ -294,14 +312,27 @@ class QuantizedAllReduce:
             self._queue.finish()
 
     @untraced
-    def average_flat_(self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = ()) -> None:
+    def average_flat_(
+        self,
+        buffer: Tensor,
+        matrices: Sequence[Matrix],
+        parameters: Sequence[Hashable] = (),
+        accumulator: tuple[Tensor, float] | None = None,
+    ) -> None:
         """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers.
 
         Gaps between the matrices must be padding, because they may be averaged inside a host.
+
+        Args:
+            accumulator: If the buffer has no new gradient but the whole `.grad` of a tensor times a factor, those two.
         """
         if self.size > 1:
             with self._blocking():
-                self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), self.combines)
+                schedule = self._schedule(parameters)
+                earlier = []
+                if accumulator is not None:
+                    earlier = self._earlier(accumulator[:1], [Matrix(0, 1, len(buffer))], schedule, accumulator[1])
+                self._average(buffer.detach(), tuple(matrices), parameters, schedule, earlier, self.combines)
                 self._queue.finish()
 
     @untraced
@@ -321,7 +352,7 @@ class QuantizedAllReduce:
     ) -> None:
         """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
         with self._blocking():
-            self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), is_queued=True)
+            self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), [], is_queued=True)
             self._queue.then(then, buffer.nbytes if is_copy else 0)
             self._queue.send_if_due()
 
@@ -344,8 +375,9 @@ class QuantizedAllReduce:
         if self._deferred is not None and self._deferred.device != buffer.device:
             self._finish_deferred()
         self._deferred = buffer if is_deferred else None
-        schedule = self._schedule(parameters, is_cumulative=True)
-        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, schedule, self.combines)
+        schedule = self._schedule(parameters)
+        earlier = self._earlier(parameters, matrices, schedule)
+        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, schedule, earlier, self.combines)
         send = self._queue.send_if_due if is_deferred else self._queue.finish
 
         def exchange() -> None:
@@ -373,6 +405,9 @@ class QuantizedAllReduce:
         """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
         self.wait()
         costs = self.meter.costs
+        if self.running_sums.has_accumulated:
+            self.monitor.report.count_accumulation()
+        self.running_sums.end_exchange()
         self.state.end_step()
         if self.step == 1 and self.transport.rank == 0 and costs.message_bytes >= costs.gradient_bytes > 0:
             logger.warning(
@@ -419,6 +454,7 @@ class QuantizedAllReduce:
         self._queue.clear()
         self._scratch.clear()
         self._indices.clear()
+        self.running_sums.clear()
         if self.state.sparse is not None:
             self.state.sparse.close()
         if self.closes_transports:
@@ -451,8 +487,17 @@ class QuantizedAllReduce:
             self._background.run(self._queue.finish, self._deferred)
             self._deferred = None
 
-    def _schedule(self, parameters: Sequence[Hashable], is_cumulative: bool = False) -> Schedule | None:
-        return None if self._sparse is None else self._sparse.schedule(parameters, self.levels, is_cumulative)
+    def _schedule(self, parameters: Sequence[Hashable]) -> Schedule | None:
+        return None if self._sparse is None else self._sparse.schedule(parameters, self.levels)
+
+    def _earlier(
+        self, parameters: Sequence[Hashable], matrices: Sequence[Matrix], schedule: Schedule | None, scale: float = 1.0
+    ) -> list[Earlier]:
+        """Return the earlier means in a buffer, unless its mean will be exact anyway."""
+        if self.transport.size == 1 or (self.state.lossless and (schedule is None or schedule.period == 1)):
+            return []
+        spans = (slice(matrix.offset, matrix.offset + matrix.numel) for matrix in matrices)
+        return self.running_sums.take(parameters, spans, scale)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""

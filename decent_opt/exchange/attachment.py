@@ -524,6 +524,8 @@ class Attachment:
             self.adapter.flush()
         if self.state.sparse is not None:
             self.state.sparse.drop_delayed()
+        if self._allreduce is not None:
+            self._allreduce.running_sums.clear()
         self.abort_pass()
         self.sharded.forget_checks()
         self.replacements.suspend()

@@ -25,17 +25,20 @@ class QuantizedMean:
             world or transports.inter_node, bits, intra_node=host, bucket_bytes=bucket_bytes, state=ExchangeState(bits)
         )
 
-    def average_(self, gradients: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int:
-        """Replace the gradients with their mean, and return the bytes sent. Collective.
+    def average_(self, parameters: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int:
+        """Replace the parameters' gradients with their mean, and return the bytes sent. Collective.
 
         Args:
             report: Receives the indices of the gradients that are not finite. This requires a host sync.
         """
+        gradients = [p.grad for p in parameters if p.grad is not None]
         if report is not None and gradients:
             values = [one.coalesce().values() if one.is_sparse else one for one in gradients]
             report(not_finite(values).nonzero().flatten().tolist())
         for gradient in gradients:
             if not gradient.is_sparse:
                 gradient.nan_to_num_(0.0, 0.0, 0.0)
-        self._allreduce.average_([gradient for gradient in gradients if gradient.numel()])
+        filled = {p: p.grad for p in parameters if p.grad is not None and p.numel()}
+        self._allreduce.average_(list(filled.values()), list(filled))
+        self._allreduce.running_sums.end_exchange()
         return sum(self._allreduce.meter.end_step().traffic.sent.values())

@@ -36,7 +36,7 @@ class GradientMean(Protocol):
 
     transports: Transports
 
-    def average_(self, gradients: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int: ...
+    def average_(self, parameters: Sequence[Tensor], report: Callable[[list[int]], object] | None = None) -> int: ...
 
 
 ConnectMean = Callable[[Transports, int, int], GradientMean]
@@ -117,7 +117,7 @@ def average_gradients_(
     if quantized is None:
         sent += average_(transport, gradients, bucket_bytes, report=report).sent
     else:
-        sent += quantized.average_(gradients, report)
+        sent += quantized.average_(list(parameters.values()), report)
 
     # 6. Reset the gradients that no worker had to None.
     for parameter, flag in missing:

@@ -91,7 +91,7 @@ class RunReport:
         self._finished_at = 0
         self._is_early_done = False
         self._is_advised = False
-        self._accumulations: int | None = 0  # in this step, or None once `no_sync` was advised
+        self._accumulations: int | None = 0  # in this step, or None once that needs no more advice
         self._chosen_slices: int | None = None  # by `tau="auto"`
         self._has_noted_traffic = False
         self._is_new = True
@@ -259,6 +259,7 @@ class RunReport:
         measurement.skip_timing()  # If training continues, the time until then is not part of a step.
         self._is_new = False
         self._is_running = False
+        self._accumulations = None
         announcements.note_pause_ended(self)  # A run that ends while paused must not silence the warnings of the next.
         if measurement.exchanges and not self._steps:  # The script updates its weights without a torch optimizer.
             exchanges = format_count(measurement.exchanges, "gradient exchange")

@@ -182,7 +182,8 @@ class GradientExchange:
         parameters = list(filter(self._owns, self._hooks))
         offered = (p.grad if p in selected else None for p in parameters)
         kinds = [flag for gradient in offered for flag in (_is_dense(gradient), _is_sparse(gradient))]
-        flags = torch.tensor([*own, *kinds], dtype=torch.float32, device="cpu")
+        running_sums = self._attachment.allreduce.running_sums
+        flags = torch.tensor([*own, *kinds, not running_sums.has_any(parameters)], dtype=torch.float32, device="cpu")
         for transport in self._transports:
             transport.average_([flags])
         status = _Status(*flags[: len(own)].bool().tolist())
@@ -191,7 +192,7 @@ class GradientExchange:
 
         # 2. Fill in zeros, and give the gradients the same layout on all ranks.
         gradients = {}
-        for p, (is_dense, is_sparse) in zip(parameters, flags[len(own) :].view(-1, 2).tolist(), strict=True):
+        for p, (is_dense, is_sparse) in zip(parameters, flags[len(own) : -1].view(-1, 2).tolist(), strict=True):
             if is_dense or is_sparse:
                 p.grad = _dense_gradient(p) if is_dense else _sparse_gradient(p)
                 gradients[p] = p.grad
@@ -203,6 +204,7 @@ class GradientExchange:
         if gradients:
             if self.is_plain_module:
                 self._attachment.begin_exchange()
+            running_sums.are_on_all_ranks = not flags[-1]
             self._attachment.allreduce.average_(list(gradients.values()), list(gradients))
             self._attachment.end_step()
             self._attachment.end_exchange()

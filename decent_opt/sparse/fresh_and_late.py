@@ -21,8 +21,7 @@ only as a flag that travels with L, and that stays on the device:
     dense    otherwise its zeros may be a mask's or a ReLU's, and L R^T fills only those where a slice has had a nonzero
     stale    a rank has discarded gradients that `late` may include, so all ranks zero it
 
-With p = 1, a step gets all that is delayed. Once no rank holds anything of a matrix, its state is released. If DDP
-accumulates without `no_sync`, each pass quantizes only what it has added, or the error would compound.
+With p = 1, a step gets all that is delayed. Once no rank holds anything of a matrix, its state is released.
 
 `passes_reference.py` has the arithmetic of all five steps, and `passes.py` chooses the kernels that replace it.
 """
@@ -66,18 +65,14 @@ class Schedule(NamedTuple):
     Attributes:
         period: With 1, gradients are whole, and get all that is delayed.
         spread: At least 2.
-        is_cumulative: Whether a bucket includes the results of this step's earlier backward passes, as in DDP.
         max_rank: The highest rank of any matrix's factors, from 1 to 4. It may change between steps.
-        passes_left: How many backward passes this step is expected to have after this one. None if steps are irregular.
     """
 
     step: int
     period: int
     spread: int
     loss_scale: Tensor | float
-    is_cumulative: bool
     max_rank: int = MAX_RANK
-    passes_left: int | None = None
 
     @property
     def is_scaled(self) -> bool:
@@ -135,8 +130,7 @@ class FreshAndLate:
         self._unfinished: set[_Delayed] = set()  # between steps 1 and 3
         self._due: list[_Delayed] = []
         self._caught_up: list[tuple[list[Hashable], HostCopy]] = []  # in this step, with which were held before it
-        self._totals: dict[Hashable, Tensor] = {}  # by bucket, the result of this step's previous backward pass
-        self._schedule = Schedule(0, 1, 2, 1.0, is_cumulative=False)  # of the latest bucket
+        self._schedule = Schedule(0, 1, 2, 1.0)  # of the latest bucket
         self._is_exact = False
         self._passes: dict[torch.device, Passes] = {}  # of the latest bucket on each device
         self._launched: dict[torch.device, SideWork] = {}
@@ -163,8 +157,6 @@ class FreshAndLate:
             self._caught_up.clear()
         elif schedule.step != self._schedule.step:
             self._release_empty()
-        if schedule.step != self._schedule.step or schedule.passes_left is None:
-            self._totals.clear()
         self._schedule = schedule
         self._is_exact = is_exact
         whole: list[Matrix] = []
@@ -178,11 +170,7 @@ class FreshAndLate:
         if schedule.period == 1:
             held = {key: band for key, band in delayed.items() if key in self._states}
             plain = [matrix for _, matrix in matrices]
-            if held:
-                return self._catch_up(buffer, plain, held, schedule)
-            bucket = (*matrices, buffer.dtype, buffer.device)
-            accumulates = schedule.is_cumulative and not is_exact and (schedule.passes_left or bucket in self._totals)
-            return self._average_increment(buffer, plain, bucket, schedule) if accumulates else None
+            return self._catch_up(buffer, plain, held, schedule) if held else None
         if not delayed:
             return None
         return together([self._average_whole(buffer, whole), self._average_fresh(buffer, delayed, schedule)])
@@ -219,7 +207,6 @@ class FreshAndLate:
         self._unfinished.clear()
         self._due.clear()
         self._caught_up.clear()
-        self._totals.clear()
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
@@ -230,7 +217,7 @@ class FreshAndLate:
             yield [], []
         due = [state for state in states if state.step != schedule.step]
         entries = [_enter(state, matrix, schedule) for state, matrix in zip(states, delayed.values(), strict=True)]
-        bucket = Bucket(buffer, entries, 2 / (schedule.spread + 1), schedule.loss_scale, schedule.is_cumulative)
+        bucket = Bucket(buffer, entries, 2 / (schedule.spread + 1), schedule.loss_scale, False)
         self._unfinished.update(states)
         try:
             # 1.
@@ -292,19 +279,6 @@ class FreshAndLate:
                 state.if_skipped += share
             gradient += share.mul_(schedule.loss_scale)
         self._caught_up.append((list(delayed), HostCopy(flags[:, 2] > 0)))
-
-    def _average_increment(self, buffer: Tensor, matrices: list[Matrix], bucket: Hashable, schedule: Schedule) -> Steps:
-        """Average whole gradients as their difference from the previous pass's result.
-
-        That result is equal on all ranks, so the mean is unbiased even if the script has since changed its gradients.
-        """
-        if (total := self._totals.pop(bucket, None)) is not None:
-            buffer -= total
-        yield from self._reduce(buffer, matrices, False)
-        if total is not None:
-            buffer += total
-        if schedule.passes_left:
-            self._totals[bucket] = buffer.nan_to_num(0, 0, 0)
 
     def _release_empty(self) -> None:
         """Forget the matrices that were empty on all ranks before the previous step. It waits only for that step."""

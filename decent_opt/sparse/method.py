@@ -38,6 +38,7 @@ from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.shares import MAX_RANK, spread_for, weight_share_for
+from decent_opt.config.switches import Switch
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import (
     Order,
@@ -171,7 +172,7 @@ class Sparse:
 
     # -- gradients -----------------------------------------------------------------------------------------------
 
-    def schedule(self, keys: Sequence[Hashable], levels: Sequence[Transport], is_cumulative: bool) -> Schedule:
+    def schedule(self, keys: Sequence[Hashable], levels: Sequence[Transport]) -> Schedule:
         """Return what applies to a bucket of the all-reduce over `levels`. Collective, and in program order."""
         if not (self.has_attachment or self.steps.is_exchanging):
             if not self.steps.number:
@@ -183,8 +184,7 @@ class Sparse:
         self._extend_streaks(keys)
         spread = spread_for(period, self.sends_weights)
         max_rank = self.auto.max_rank if self.auto else MAX_RANK
-        passes_left = self.pattern.passes_left
-        return Schedule(self.steps.number, period, spread, self.loss_scale(), is_cumulative, max_rank, passes_left)
+        return Schedule(self.steps.number, period, spread, self.loss_scale(), max_rank)
 
     def replicas_over(self, transport: Transport, reduce: Reduce, meter: Meter) -> FreshAndLate:
         """Return the delayed gradients of the all-reduce over a transport."""
@@ -261,7 +261,7 @@ class Sparse:
                 "pattern",
                 f"sparse sends whole gradients in step {self.steps.number}, because the script has discarded "
                 "gradients, loaded weights or run more backward passes than in earlier steps. It slices them again "
-                "whenever the steps are regular; --debug logs each change.",
+                f"whenever the steps are regular; {report.usage.spell_switch(Switch.DEBUG)} logs each change.",
             )
         for note in filter(None, self._notes.values()):
             report.note(note)

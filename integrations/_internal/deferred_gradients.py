@@ -190,11 +190,13 @@ def all_reduce_(
     runs: Sequence[Mapping[Matrix, Hashable]],
     defer: Defer | None,
     is_sum: bool,
+    accumulator: tuple[Tensor, float] | None = None,
 ) -> None:
     """Replace a unit's gradients with their mean or their sum over the replicas.
 
     Args:
         runs: The matrices in the buffer, with their parameters. Only padding lies between those of one run.
+        accumulator: As in `average_flat_`.
     """
     result = Result(buffer) if defer is None else defer(buffer)
 
@@ -209,5 +211,5 @@ def all_reduce_(
     if not runs:
         allreduce.skip_buffer()
     for run in runs:
-        allreduce.average_flat_(result.values, list(run), list(run.values()))
+        allreduce.average_flat_(result.values, list(run), list(run.values()), accumulator)
     complete()

@@ -23,7 +23,7 @@ class Alone:
         yield [], []
 
     def average(self, gradient, step, **options):
-        schedule = Schedule(step, period=4, spread=4, loss_scale=1.0, is_cumulative=False, **options)
+        schedule = Schedule(step, period=4, spread=4, loss_scale=1.0, **options)
         return self.delayed.average(gradient.view(-1), [("weight", Matrix(0, SIZE, SIZE))], schedule, is_exact=False)
 
 

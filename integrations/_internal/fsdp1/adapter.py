@@ -186,7 +186,7 @@ class FSDP1Adapter(EngineAdapter):
         self._unreduced.discard(handle)
         with self._deferring(unit, hold) as defer:
             scatter = partial(self._reduce_scatter, unit, hold, None if _is_hybrid(unit) else defer)
-            all_reduce = partial(self._all_reduce, handle, defer)
+            all_reduce = partial(self._all_reduce, unit, defer)
             stand_in = DistributedProxy(
                 reduce_scatter_single=scatter, reduce_scatter_tensor=scatter, all_reduce=all_reduce
             )
@@ -314,15 +314,17 @@ class FSDP1Adapter(EngineAdapter):
         elif why_cannot_hold(unit) is None:
             self._attachment.accumulation_advice.count_exchange(handle)
 
-    def _all_reduce(self, handle: Any, defer: Defer | None, gradient: Tensor, group: dist.ProcessGroup) -> None:
+    def _all_reduce(self, unit: Any, defer: Defer | None, gradient: Tensor, group: dist.ProcessGroup) -> None:
         self._is_bypassed = False
         if group not in self._replicas:
             if group.size() > 1:
                 _warn_of_plain(f"FSDP1's all-reduce over ranks {list(ranks_of(group))}")
             dist.all_reduce(gradient, group=group)
             return
-        # FSDP1 divides by itself.
-        all_reduce_(self._attachment.allreduce, gradient, [matrices_in(handle, gradient)], defer, is_sum=True)
+        # FSDP1 divides by itself. With NO_SHARD, it reduces the sum of all backward passes so far.
+        handle = unit._handle
+        accumulator = None if handle.uses_sharded_strategy else (handle.flat_param, 1 / unit._gradient_predivide_factor)
+        all_reduce_(self._attachment.allreduce, gradient, [matrices_in(handle, gradient)], defer, True, accumulator)
 
 
 def _accumulate(unit: Any, values: Tensor) -> None:

@@ -2,7 +2,7 @@
 
 Each step has three parts:
 
-1. With the first gradient, the ranks all-reduce two flags: whether they take part, and whether they need to connect.
+1. With the first gradient, the ranks all-reduce some flags, such as whether they take part and need to connect.
 2. In the first step, and after the workers of an elastic run have changed, they wait for all gradients and connect.
    Gradients become ready in different orders on different ranks, so all form their buckets from the order of rank 0.
 3. A bucket is averaged as soon as its gradients are ready and all earlier buckets are done.
@@ -133,7 +133,7 @@ class Reducer:
         self._futures.clear()
         self._ready.clear()
         self._has_failed = False
-        self._allreduce = None
+        self._disconnect()
 
     def _run(self, name: str, gradient: Tensor | None, stream: torch.cuda.Stream | None) -> None:
         if self._has_failed:  # The ranks are out of step, so every further operation would wait for the timeout.
@@ -183,16 +183,19 @@ class Reducer:
         # A joined rank contributes its zeros on one device, so the flags must be where the gradients are.
         device = next(iter(self.parameters.values())).device
         has_deviated = self.sparse is not None and self.sparse.has_deviated
-        flags = torch.tensor([1.0, float(must_connect), float(has_deviated)], dtype=torch.float32, device=device)
+        has_no_sums = self._allreduce is None or not self._allreduce.running_sums.has_any()
+        flags = torch.tensor([True, must_connect, has_deviated, has_no_sums], dtype=torch.float32, device=device)
         transport.average_([flags])
-        share_present, share_connecting, share_deviating = flags.tolist()
+        share_present, share_connecting, share_deviating, share_without_sums = flags.tolist()
         if self.sparse is not None:
             self.sparse.pattern.must_ask = share_deviating > 0
         # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
         self._has_joined_rank = round(share_present * transport.size) < transport.size
         # A joined rank's step counter falls behind, so all ranks restart `sparse` in the next step that they share.
         if share_connecting > 0 or (self._has_joined_rank and self.sparse is not None):
-            self._allreduce = None
+            self._disconnect()
+        if self._allreduce is not None:
+            self._allreduce.running_sums.are_on_all_ranks = share_without_sums == 0
         self._remaining = deque(self._buckets)
         self._waiting = []
 
@@ -215,9 +218,15 @@ class Reducer:
         if self.sparse is not None:
             self.sparse.reconnect(max(transport.gather(self._steps)))
             allreduce.state.sparse = self.sparse
+        allreduce.running_sums.are_on_all_ranks = False
         if not self.counts_steps:
             allreduce.state.steps.follow_engine()
         return allreduce
+
+    def _disconnect(self) -> None:
+        if self._allreduce is not None:
+            self._allreduce.running_sums.clear()
+        self._allreduce = None
 
     def _transport(self) -> HorovodTransport:
         return HorovodTransport(self.process_set, self.timeout, name=self._name)
