@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
@@ -10,7 +11,7 @@ import pytest
 
 from benchmarks import jsonl
 from benchmarks.cluster import why_not
-from benchmarks.gpu import links, report
+from benchmarks.gpu import links, loss, report
 from tests.recipes.launching import ROOT
 
 
@@ -33,7 +34,7 @@ def test_the_codecs_and_one_rank_are_measured_and_stored_once(tmp_path):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("pattern", ["link:tiny:ddp:allreduce", pytest.param("link", marks=pytest.mark.long)])
+@pytest.mark.parametrize("pattern", ["link:tiny:ddp:allreduce:10", pytest.param("link", marks=pytest.mark.long)])
 def test_the_script_sends_what_its_method_implies(tmp_path, pattern):
     if reason := why_not():
         pytest.skip(reason)
@@ -46,6 +47,25 @@ def test_the_script_sends_what_its_method_implies(tmp_path, pattern):
     for name, found in bits.items():
         if (key := name.removeprefix("link:tiny:").removesuffix(":seed0")) in expected:
             assert found == pytest.approx(expected[key], abs=0.5)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("pattern", ["loss:tiny:(one|ddp:allreduce)", pytest.param("loss", marks=pytest.mark.long)])
+def test_two_hosts_learn_as_much_as_one_process(tmp_path, pattern):
+    if reason := why_not():
+        pytest.skip(reason)
+    done = benchmark(tmp_path / "gpu.jsonl", "--tiny", pattern)
+    assert done.returncode == 0, done.stderr
+    oracle, *others = rows = jsonl.read(tmp_path / "gpu.jsonl")
+    jobs = loss.jobs("tiny", tmp_path)
+    assert [row["name"] for row in rows] == [job.name for job in jobs if re.search(pattern, job.name)]
+    decrease = oracle["loss_before"] - oracle["loss"]
+    for row in others:
+        assert row["tokens_per_step"] == oracle["tokens_per_step"] // (2 if "half" in row["name"] else 1)
+        # The rows that delay or approximate gradients, or have half of the batch, lose a tenth in so short a run.
+        tolerance = 0.02 if "allreduce" in row["name"] else 0.2
+        assert 0 < abs(row["loss"] - oracle["loss"]) < tolerance * decrease
+    assert "| tiny | DDP + `allreduce` | 256 | 1 |" in done.stdout
 
 
 @pytest.mark.long
