@@ -115,7 +115,7 @@ class RunningSums:
 
     def _watch(self, parameter: Tensor) -> None:
         key = id(parameter)
-        if key not in self._hooks and parameter.requires_grad and parameter.is_leaf:
+        if key not in self._hooks and parameter.requires_grad and parameter.is_leaf and parameter.numel():
             self._hooks[key] = parameter, parameter.register_hook(partial(_before_accumulation, ref(self), key))
         if key in self._hooks:
             self._averaged[key] = parameter

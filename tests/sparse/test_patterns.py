@@ -156,8 +156,8 @@ def counts_votes(rank):
     return votes.call_count
 
 
-def test_a_regular_step_has_only_the_step_counters_vote(own_ranks):
-    assert own_ranks.run(counts_votes, 2) == [40, 40]
+def test_a_regular_step_votes_only_on_its_end_and_on_uncleared_gradients(own_ranks):
+    assert own_ranks.run(counts_votes, 2) == [2 * 40 + 4] * 2  # The replicas are compared four times.
 
 
 @pytest.mark.parametrize("every", [3, 10])
