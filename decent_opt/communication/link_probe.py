@@ -11,6 +11,7 @@ import torch
 
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.transport import Transport, send_and_receive
+from decent_opt.config.shares import HIDDEN_SHARE
 
 type MaxOverRanks = Callable[[list[float]], list[float]]
 """Returns the elementwise maximum over all ranks that measure together. Collective."""
@@ -107,6 +108,21 @@ class LinkProbe:
             self._nbytes = size * min(_MAX_GROWTH, 1.5 * enough / transfer)
             if transfer >= enough or size == largest:
                 return LinkTimes(latency, transfer * nbytes / size)
+
+
+def slices_for(compute: float, whole: float, late: float, most: int, current: int | None = None) -> int:
+    """Return the p of `sparse` that suits the link, up to `most`.
+
+    Args:
+        compute: The seconds that a step computes.
+        whole: The seconds that a whole gradient takes to send.
+        late: Those that as many bytes take on the path of the slices, which may be slower or faster.
+    """
+    hidden = HIDDEN_SHARE * compute
+    if most == 1 or not hidden or rung(whole / hidden, most, current) == 1:
+        return 1
+    slices = max(2, min(most, rung(late / hidden, most, current)))
+    return slices if late / slices <= max(whole, compute) else 1  # The step would wait longer than it does without.
 
 
 def rung(need: float, highest: int, current: int | None = None) -> int:

@@ -2,6 +2,8 @@
 
 p is the smallest power of two whose gradients the link hides, but no more than training tolerates. Delay is harmful if
 the weights change much in the meantime, so that limit falls with rate / rms: the learning rate relative to the weights.
+The rate is on Adam's scale (`replica/known_updates.py`), and the RMS is that of the trained weights
+(`replica/weight_size.py`). An optimizer whose step is unknown gets no delay.
 `benchmarks/sparse_shares.py` and `benchmarks/sparse_replicas.py` have the runs behind these constants.
 The preset of `cpd` takes local steps only below the same `highest_rate` (`local_steps/high_rate.py`).
 """

@@ -13,7 +13,7 @@ from decent_opt.communication import Transport, agreement
 from decent_opt.communication.transport import world_of
 from decent_opt.config import DecentConfig
 from decent_opt.errors import ConfigError
-from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam, stepping_optimizer
+from decent_opt.local_steps.adam.detect import LearnsFromAverages, is_adam
 from decent_opt.local_steps.algorithm import AlgorithmSetup
 from decent_opt.local_steps.setup import make_setup
 from decent_opt.local_steps.state import param_groups
@@ -24,6 +24,7 @@ from decent_opt.local_steps.state.sharding import check_layout
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
 from decent_opt.replica.fingerprint import PIPELINE_HINT, describe
 from decent_opt.replica.initial_sync import broadcast_differing_, digests
+from decent_opt.replica.known_updates import stepping_optimizer
 from decent_opt.replica.transports import Transports
 
 logger = logging.getLogger(__name__)

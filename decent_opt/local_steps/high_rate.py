@@ -8,15 +8,14 @@ therefore applies the rule of `sparse` (`config/shares.py`), unless the options 
     2. Switch:   if that crosses the limit, they average their replicas. On the way up, they also merge their moments.
     3. Step:     above the limit, each step averages its gradients as in the warm-up, but quantized. No round runs.
 
-Only a known update that is normalized says how far a rate moves the weights (`local_steps/known_updates.py`). Other
-optimizers, such as SGD, always take local steps.
+The rate of an optimizer whose step is unknown counts as high (`replica/known_updates.py`). SGD is the exception, and
+always takes local steps: it is the paper's optimizer, and each worker applies its own gradient without any delay.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
-from typing import cast
+from collections.abc import Callable
 
 import torch
 
@@ -24,7 +23,6 @@ from decent_opt.config.shares import highest_rate
 from decent_opt.local_steps.algorithm import Algorithm
 from decent_opt.local_steps.auto_period import AutoPeriod
 from decent_opt.local_steps.hosts import merge_adam_moments_
-from decent_opt.local_steps.known_updates import Group, Update, known_updates, uses_rate
 from decent_opt.local_steps.state.nonfinite import plain_tensors
 from decent_opt.local_steps.state.param_groups import STEP, WARMUP
 from decent_opt.local_steps.state.period_fit import follows_rate, is_rate_high, write_rate
@@ -32,10 +30,10 @@ from decent_opt.local_steps.state.replica import OWN_PREFIX
 from decent_opt.local_steps.step_scale import is_rms_due
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.replica.collectives import broadcast_
-from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.known_updates import known_updates, peak_step, why_step_is_unknown
 from decent_opt.replica.muon_bits import bits_for
 from decent_opt.replica.transports import ask_everyone
-from decent_opt.replica.weight_size import weight_sums
+from decent_opt.replica.weight_size import weight_rms, weight_sums
 
 _LIMIT = highest_rate(is_sharded=False)
 
@@ -46,8 +44,9 @@ class HighRate:
     def __init__(self, algorithm: Algorithm, auto_period: AutoPeriod) -> None:
         self.algorithm = algorithm
         self._auto_period = auto_period
-        self._updates, unknown = known_updates(algorithm.replica.stepping)
-        self._optimizers = [*self._updates, *unknown]
+        updates, unknown = known_updates(algorithm.replica.stepping)
+        self._optimizers = [*updates, *unknown]
+        self._compared = [*(optimizer for optimizer, update in updates.items() if update.normalizes), *unknown]
         self._checked_step = -1
 
     def restart(self) -> None:
@@ -64,7 +63,7 @@ class HighRate:
             return
         self._checked_step = group[STEP]
         was_high = is_rate_high(optimizer)
-        applies = has_fixed_workers and any(update.normalizes for update in self._updates.values())
+        applies = has_fixed_workers and bool(self._compared)
         applies = applies and (was_high or is_rms_due(steps)) and follows_rate(optimizer, self.algorithm.config)
         if not (is_rms_due(steps) if applies else was_high):
             return
@@ -87,23 +86,14 @@ class HighRate:
     def _relative_rate(self) -> float:
         """Return the highest rate / rms of any rank, or 0 if the weights have no known size."""
         algorithm = self.algorithm
-        squares, trained = weight_sums(algorithm.replica.weights(), algorithm.replica.device)
-        answers = ask_everyone((float(squares), trained), algorithm.transport, algorithm.transports.intra_node)
-        all_squares, all_trained = map(sum, zip(*cast("list[tuple[float, int]]", answers), strict=True))
-        ratio = 0.0
-        if all_trained and math.isfinite(all_squares):
-            rms = math.sqrt(all_squares / all_trained)
-            rate = max((_peak_rate(group) * update.size(group, rms) for group, update in self._groups()), default=0.0)
-            ratio = rate / rms if rms else math.inf
+        own = weight_sums(algorithm.replica.weights(), algorithm.replica.device).tolist()
+        answers = ask_everyone(own, algorithm.transport, algorithm.transports.intra_node)
+        sums = torch.tensor(answers, dtype=torch.float64, device="cpu").sum(0)
+        rms = float(weight_rms(sums))
+        ratio = math.inf if why_step_is_unknown(self._compared) else 0.0
+        if sums.any() and math.isfinite(rms):
+            ratio = peak_step(self._compared, rms) / rms if rms else math.inf
         return self._auto_period.max_over_ranks(algorithm, [ratio])[0]
-
-    def _groups(self) -> Iterator[tuple[Group, Update]]:
-        for optimizer, update in self._updates.items():
-            for group in optimizer.param_groups:
-                # ZeRO-3 leaves its groups empty between steps.
-                is_per_rank = group["params"] and all(map(is_ddp_ignored, group["params"]))
-                if update.normalizes and uses_rate(group) and not is_per_rank:
-                    yield group, update
 
     def _merge_states_(self) -> None:
         """Give all workers the same optimizer state, so that equal gradients keep their replicas equal."""
@@ -129,19 +119,14 @@ class HighRate:
         report = self.algorithm.monitor.report
         step = self.algorithm.group[STEP] + 1
         choice = f"taking local steps from step {step}"
+        unknown = why_step_is_unknown(self._compared)
         if is_high:
             options = report.spell(algorithm="cpd", period="auto")
             bits = bits_for(self.algorithm.replica.stepping)
+            verdict = "may be" if unknown else "is"
             choice = (
-                f"averaging {bits}-bit gradients from step {step}, because the learning rate is too high for local "
-                f"steps; to take them anyway, use {options}"
+                f"averaging {bits}-bit gradients from step {step}, because the learning rate {verdict} too high for "
+                f"local steps; to take them anyway, use {options}"
             )
-        reason = (
-            f"the learning rate is {ratio:.2g} times the weights' RMS, and the limit is {_LIMIT:g}" if ratio else ""
-        )
-        report.note(with_details(choice, reason) if reason else choice)
-
-
-def _peak_rate(group: Group) -> float:
-    """Return the highest rate that is in force or that a scheduler has declared."""
-    return max(float(group[name]) for name in ("lr", "initial_lr", "max_lr") if group.get(name) is not None)
+        reason = unknown or f"the learning rate is {ratio or 0:.2g} times the weights' RMS, and the limit is {_LIMIT:g}"
+        report.note(with_details(choice, reason) if ratio else choice)

@@ -5,7 +5,7 @@ logs, closures and other hooks see only the script's values, in every engine, an
 If a subclass extends `step`, the two enclose only its call of the known `step`, since the rest may set the rate itself.
 
 Decoupled weight decay is proportional to the rate, and is therefore divided by the factor. With SGD, the factor
-raises the threshold of gradient clipping instead. Optimizers that `known_updates.py` does not list are left
+raises the threshold of gradient clipping instead. Optimizers that `replica/known_updates.py` does not list are left
 alone, with a warning.
 """
 
@@ -27,12 +27,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 from decent_opt._compile import untraced
 from decent_opt._private_api import SCALED_STEPS
 from decent_opt._warnings import warn_for_job
-from decent_opt.local_steps.known_updates import Group, Update, known_class, uses_rate
 from decent_opt.local_steps.local_step import LocalStep
 from decent_opt.local_steps.step_scale import StepScale
 from decent_opt.monitoring.optimizer_events import closure_in, with_closure
 from decent_opt.replica.base_step import enclose_base_step, inherits_step
 from decent_opt.replica.ddp_ignored import is_ddp_ignored
+from decent_opt.replica.known_updates import Group, Update, known_class, uses_rate
 from decent_opt.replica.optimizer_step import Scaling, called
 
 logger = logging.getLogger(__name__)

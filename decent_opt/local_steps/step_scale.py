@@ -5,14 +5,14 @@ therefore r times shorter than DDP's step, with r between 1 and sqrt(n). On a sa
 
     1. Normalize:  s_k = g_k / sqrt(v_k), where v_k is the running mean of g_k^2. It travels with the round's message.
     2. Compare:    P = mean_k |s_k|^2 and M = |mean_k s_k|^2, each smoothed by 0.9 per step;  r = sqrt(P / M).
-    3. Scale:      a = clamp(0.003 rms / rate, 1, r), where rms is the size of the weights (`weight_sums`).
+    3. Scale:      a = clamp(0.003 rms / rate, 1, r), where rms is the size of the weights (`weight_rms`).
 
 The limit in step 3 leaves a rate alone that is already large for the weights, because one worker's noise then does
 harm. A worker that hears from only some of the others gets M from the mean inner product C of their samples, as
 M = P / n + (1 - 1 / n) C. On a complete graph, that is exact.
 
 Muon and Lion normalize their momentum, which has less noise than g_k, so it takes the place of g_k. The rate in step 3
-is the one at which Adam's steps would be as long. `known_updates.py` has both, and no other optimizer gets a factor.
+is the one at which Adam's steps would be as long. Only the optimizers in `replica/known_updates.py` get a factor.
 
 SGD needs no factor, except for what clipping by the worker's own norm takes from it. So its `max_norm` gets the factor
 instead, with the size of a clipped step as the rate.
@@ -35,11 +35,11 @@ from torch import Tensor
 from decent_opt.communication.host_copy import HostCopy
 from decent_opt.config import DecentConfig
 from decent_opt.local_steps.adam.detect import LearnsFromAverages
-from decent_opt.local_steps.known_updates import known_updates
 from decent_opt.local_steps.state.param_groups import observed, set_observed
 from decent_opt.local_steps.state.replica import Replica
 from decent_opt.replica.bucket import flatten
-from decent_opt.replica.weight_size import weight_sums
+from decent_opt.replica.known_updates import known_updates
+from decent_opt.replica.weight_size import weight_rms, weight_sums
 
 LIMIT = 0.003  # the largest scaled rate, relative to the weights
 SMOOTHING = 0.9
@@ -81,7 +81,9 @@ class StepScale:
     """
 
     def __init__(self, replica: Replica) -> None:
-        self.updates, self.unknown = known_updates(replica.stepping)
+        updates, unknown = known_updates(replica.stepping)
+        self.updates = {optimizer: update for optimizer, update in updates.items() if update.is_scalable}
+        self.unknown = [*unknown, *(optimizer for optimizer in updates if optimizer not in self.updates)]
         self._replica = replica
         self._trainable: dict[str, Tensor] = {}
         self._slices: dict[Tensor, range] = {}  # the sampled elements of each parameter
@@ -171,8 +173,8 @@ class StepScale:
         self._terms = self._terms.to(device)
         if self._rms_tensors != trainable_tensors or math.isnan(self.measured.rms) or is_rms_due(self._samples):
             self._rms_tensors = trainable_tensors
-            squares, trained = weight_sums(self._replica.weights(), device)  # Even shards give nearly the same ratio.
-            self._terms[2] = (squares / trained).sqrt() if trained else 0.0
+            # Even shards give nearly the same ratio.
+            self._terms[2] = weight_rms(weight_sums(self._replica.weights(), device))
         own, mean, rms = self._terms
         ratio = (own / mean.clamp(min=0)).sqrt().nan_to_num(nan=1.0)
         rates = [group.get("lr") for group in self._replica.optimizer.param_groups]

@@ -102,7 +102,9 @@ def relative_rate(job: Job) -> float:
     """Return the learning rate relative to the weights, as `cpd` and `sparse` measure it. SGD's counts as high."""
     if job.optimizer == "sgd":
         return math.inf
-    return learning_rate(job) / job.weight_rms * math.sqrt(job.trained / job.parameters)
+    # Frozen weights count only for their own adapters, and the embeddings have none.
+    share = min(1.0, job.adapters / max(1.0, job.parameters - job.embeddings)) if job.adapters else 1.0
+    return learning_rate(job) / job.weight_rms * math.sqrt(share)
 
 
 def weight_bits(job: Job, share: float = 1.0) -> float:

@@ -17,11 +17,11 @@ import math
 from dataclasses import replace
 from typing import NamedTuple
 
-from decent_opt.communication.link_probe import rung
+from decent_opt.communication.link_probe import rung, slices_for
 from decent_opt.communication.transfer_sizes import MAX_TRANSFER_BYTES, bytes_in_flight, transfer_bytes
 from decent_opt.config import DecentConfig
 from decent_opt.config.presets import MUON_BITS
-from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, most_slices, weight_share_for
+from decent_opt.config.shares import MAX_RANK, highest_rank, most_slices, weight_share_for
 from decent_opt.config.values import HEADROOM, LONGEST_AUTO_PERIOD, share_of_pace
 from decent_opt.planner import host_memory, memory, message_sizes
 from decent_opt.planner.collectives import Group, all_reduce
@@ -61,8 +61,10 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         return replace(method, period=rung(need, LONGEST_AUTO_PERIOD))
     if method.algorithm == "sparse":
         most = most_slices(message_sizes.relative_rate(job), job.steps // 2, is_sharded=method.caches_weights)
-        transfer = _quantized_bytes(job, replace(method, period=1)) / link.backend_rate(job)
-        sliced = replace(method, period=rung(transfer / (HIDDEN_SHARE * job.step), most))
+        nbytes = _quantized_bytes(job, replace(method, period=1))
+        whole = nbytes / link.backend_rate(job)
+        late = whole if method.caches_weights or job.hosts == 1 else nbytes / link.gloo_rate(job, job.hosts - 1)
+        sliced = replace(method, period=slices_for(job.step, whole, late, most))
         if method.caches_weights:
             return sliced
         if not _has_factors(job, sliced):

@@ -14,21 +14,21 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from decent_opt.communication import Transport
-from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, rung
-from decent_opt.config.shares import HIDDEN_SHARE, MAX_RANK, highest_rank, highest_rate, most_slices, weight_share_for
+from decent_opt.communication.link_probe import Link, LinkProbe, MaxOverRanks, slices_for
+from decent_opt.config.shares import MAX_RANK, highest_rank, highest_rate, most_slices, weight_share_for
 from decent_opt.monitoring.announcements import with_details
 from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
-from decent_opt.replica.weight_size import weight_sums
+from decent_opt.replica.known_updates import peak_step, why_step_is_unknown
+from decent_opt.replica.weight_size import USUAL_RMS, Weight, weight_rms, weight_sums
 
 FIRST_STEP = 8
 RATE_GAP = 16
 LINK_GAP = 256
-_USUAL_RMS = 0.02
 _MIN_TRANSFER = 0.005  # Shorter times are mostly the scheduler's.
 
 
@@ -38,6 +38,7 @@ class AutoShare:
     Attributes:
         link: By default, that of an all-reduce over `levels`.
         parameters: Returns the model's, including frozen ones. Without any, the optimizers' tensors count.
+        weights: Replaces them if the engine has flattened them, which hides the shapes of adapters.
         max_over_peers: Includes ranks that `levels` do not reach, and that must choose alike.
         elements: Counts the gradients on `device` that this rank would have sent so far, if all were whole.
         factor_entries: Counts the elements of their low-rank factors, likewise.
@@ -48,6 +49,7 @@ class AutoShare:
     def __init__(self, levels: Sequence[Transport], bits: int, is_sharded: bool) -> None:
         self.link: Link | None = None
         self.parameters: Callable[[], Iterable[Tensor]] = tuple
+        self.weights: Callable[[], Iterable[Weight]] = tuple
         self.max_over_peers: MaxOverRanks = list
         self.elements = 0
         self.factor_entries = 0
@@ -58,12 +60,16 @@ class AutoShare:
         self._bits = bits
         self._is_sharded = is_sharded
         self._probe = LinkProbe()
+        self._host_probe = LinkProbe()
         self._optimizers: WeakKeyDictionary[Optimizer, bool] = WeakKeyDictionary()  # with whether each is additive
-        self._sums: tuple[Tensor, int] | None = None  # of the weights, until the ranks have added them up
+        self._sums: Tensor | None = None  # of the weights, until the ranks have added them up
         self._rms = 0.0
         self._ranks = 1.0  # that `levels` reach
         self._rate = math.inf
-        self._times: tuple[float, float] | None = None  # of a step's compute, and of sending a whole gradient
+        self._times: tuple[float, float] | None = (
+            None  # of a step's compute, and of a whole gradient on the slices' path
+        )
+        self._whole_seconds: float | None = None  # of a whole gradient on its own path, if that is another one
         self._rate_step = FIRST_STEP
         self._link_step = FIRST_STEP
 
@@ -71,12 +77,14 @@ class AutoShare:
         """Note one of the model's optimizers. Measure the weights if that is due, since no pass has gathered them."""
         self._optimizers[optimizer] = is_additive
         if step + 1 >= self._link_step and self._sums is None:
-            stepped = [tensor for one in self._optimizers for group in one.param_groups for tensor in group["params"]]
-            for tensors, are_trained in ((self.parameters(), False), (stepped, True)):
-                marked = ((getattr(one, "ds_tensor", one), are_trained or one.requires_grad) for one in tensors)
-                self._sums = weight_sums(((getattr(w, "_local_tensor", w), mark) for w, mark in marked), self.device)
-                if self._sums[1]:
-                    return
+            weights = list(self.weights()) or [Weight.of(one, one.requires_grad) for one in self.parameters()]
+            if not any(weight.is_trained and weight.values is not None for weight in weights):
+                stepped = [
+                    tensor for one in self._optimizers for group in one.param_groups for tensor in group["params"]
+                ]
+                # An engine's master weights need not require gradients.
+                weights = [Weight.of(one, one.requires_grad or not isinstance(one, nn.Parameter)) for one in stepped]
+            self._sums = weight_sums(weights, self.device)
 
     def is_due(self, step: int) -> bool:
         """Return whether `choose` communicates in a step."""
@@ -93,19 +101,19 @@ class AutoShare:
             self._rms = self._weight_rms()
 
         # A warm-up that does not declare its peak is expected to continue until the next comparison.
-        rate = self._peak_rate()
-        expected = rate * self._rate_step / step if rate > self._rate else rate
+        rate = self._peak_rate(USUAL_RMS)
+        growth = self._rate_step / step if rate > self._rate else 1.0
         self._rate = rate
+        measured = self._peak_rate(self._rms) / self._rms if self._rms > 0 else math.inf
         factors = 16 * self.factor_entries / (self._bits * max(1, self.elements))  # relative to a whole gradient
-        own = [expected / self._rms if self._rms > 0 else math.inf, expected, self._ranks, factors]
-        ratio, expected, ranks, factors = self._max_over_ranks(own)
+        own = [growth * measured, growth * rate / USUAL_RMS, self._ranks, factors]
+        ratio, assumed, ranks, factors = self._max_over_ranks(own)
         # Other groups may hold copies of these weights. A vote with them could deadlock a pipeline.
         has_other_groups = dist.is_initialized() and ranks < dist.get_world_size() and self.max_over_peers is list
         if has_other_groups:
-            ratio = expected / _USUAL_RMS
+            ratio = assumed
         most = most_slices(ratio, earlier_steps + step, self._is_sharded)
-        limit = f", and any delay needs at most {highest_rate(self._is_sharded):g}" if most == 1 else ""
-        reasons = [f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"] if ratio < math.inf else []
+        reasons = [self._explain_rate(ratio)]
         slices = 1
         earlier_rank = self.max_rank
         if has_other_groups:
@@ -114,16 +122,13 @@ class AutoShare:
         elif most > 1:
             if is_due or self._times is None:
                 self._times = self._measure_times(step)
-            compute, transfer = self._times
-            need = transfer / (HIDDEN_SHARE * compute) if compute and transfer > _MIN_TRANSFER else 0.0
-            slices = min(most, rung(need, most, current))
-            self.max_rank = highest_rank(need * HIDDEN_SHARE * factors if slices > 1 else 0.0, ratio)
-            spelled = [format_seconds(round(seconds, 4)) for seconds in self._times]
-            reasons.append("a step computes for {}; a whole gradient takes {} to send".format(*spelled))
-            if slices == 1:
-                reasons.append("the link is fast enough for that")
-            elif (later := rung(need, most_slices(ratio, sys.maxsize, self._is_sharded))) > most:
-                reasons.append(f"the link calls for 1/{later}, which a longer run gets")
+            compute, late = self._times
+            whole = late if self._whole_seconds is None else self._whole_seconds
+            if compute and whole > _MIN_TRANSFER:
+                slices = slices_for(compute, whole, late, most, current)
+            # The factors take the path of whole gradients.
+            self.max_rank = highest_rank(whole / compute * factors if slices > 1 else 0.0, ratio)
+            reasons += self._explain_link(compute, whole, late, slices, most, ratio)
         if slices > 1 and self.max_rank < MAX_RANK:
             reasons.append(f"the link also limits the factors to rank {self.max_rank}, which a fixed tau does not")
         if slices != current or is_first or (slices > 1 and self.max_rank != earlier_rank):
@@ -134,31 +139,68 @@ class AutoShare:
             self.report.note(with_details(choice, "; ".join(reasons)))
         return slices
 
-    def _peak_rate(self) -> float:
-        """Return the highest rate that is in force or scheduled, or infinity if the optimizers allow no delay."""
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
-        if not all(self._optimizers.values()) or any(group.get("lr") is None for group in groups):
-            return math.inf
-        rates = (group.get(name) for group in groups for name in ("lr", "initial_lr", "max_lr"))
-        return max((float(rate) for rate in rates if rate is not None), default=math.inf)
+    def _explain_rate(self, ratio: float) -> str:
+        if ratio < math.inf:
+            highest = highest_rate(self._is_sharded)
+            limit = f", and any delay needs at most {highest:g}" if ratio > highest else ""
+            return f"the learning rate is {ratio:.2g} times the weights' RMS{limit}"
+        if not all(self._optimizers.values()):
+            return "the optimizer allows no look-ahead"
+        cause = why_step_is_unknown(self._optimizers) or "no rate could be compared with the weights"
+        return f"{cause}, so a delay may be unsafe; to delay anyway, set tau"
+
+    def _explain_link(
+        self, compute: float, whole: float, late: float, slices: int, most: int, ratio: float
+    ) -> list[str]:
+        spelled = [format_seconds(round(seconds, 4)) for seconds in (compute, whole, late)]
+        reasons = ["a step computes for {}; a whole gradient takes {} to send".format(*spelled)]
+        if self._whole_seconds is not None:
+            reasons[0] += f", or {spelled[2]} through host memory, as slices travel"
+        later = slices_for(compute, whole, late, most_slices(ratio, sys.maxsize, self._is_sharded))
+        if slices == 1 and (whole <= _MIN_TRANSFER or slices_for(compute, whole, whole, 2, 1) == 1):
+            reasons.append("the link is fast enough for whole gradients")
+        elif later > most:
+            reasons.append(f"the link calls for 1/{later}, which a longer run gets")
+        elif slices == 1:
+            reasons.append("slices would take longer")
+        return reasons
+
+    def _peak_rate(self, rms: float) -> float:
+        """Return the highest rate on Adam's scale, or infinity if the optimizers allow no delay."""
+        allows_delay = self._optimizers and all(self._optimizers.values())
+        return peak_step(self._optimizers, rms) if allows_delay else math.inf
 
     def _weight_rms(self) -> float:
-        squares, trained = (float(self._sums[0]), float(self._sums[1])) if self._sums else (0.0, 0.0)
+        sums = [0.0] * 4 if self._sums is None else self._sums.tolist()
         self._sums = None
         self._ranks = 1.0
         for level in self._levels:
-            squares, trained, self._ranks = map(sum, zip(*level.gather((squares, trained, self._ranks)), strict=True))
-        return math.sqrt(squares / trained) if trained else self._rms  # A loss scaler may have skipped the step.
+            self._ranks, *sums = map(sum, zip(*level.gather([self._ranks, *sums]), strict=True))
+        if not any(sums):  # A loss scaler may have skipped the step.
+            return self._rms
+        return float(weight_rms(torch.tensor(sums, dtype=torch.float64, device="cpu")))
 
     def _measure_times(self, step: int) -> tuple[float, float]:
+        """Return the seconds of a step's compute, and those of a whole gradient's bytes on the path of the slices."""
         transport, receivers, senders, share = self.link or Link.of_replicas(self._levels)
-        own = [self.report.compute_seconds, share * self.elements / (step - 1) * self._bits / 8]
-        compute, nbytes = self._max_over_ranks(own)  # As a barrier, this keeps stragglers out of the link's time.
-        for _ in range(1 if self._times else 2):  # A probe's first messages may fit into a shaped link's burst.
-            sizes = round(nbytes), compute / 2
-            times = self._probe.measure(transport, receivers, senders, *sizes, self.device, self._max_over_ranks)
-            self.report.add_traffic(self._probe.sent_bytes)
-        return compute, times.transfer
+        # The slices of replicas travel through host memory and gloo (`late_transfers.py`), and all else on the device.
+        has_two_paths = not self._is_sharded and self.device.type != "cpu"
+        own = [self.report.compute_seconds, share * self.elements / (step - 1) * self._bits / 8, float(has_two_paths)]
+        # As a barrier, this keeps stragglers out of the link's time.
+        compute, nbytes, any_has_two_paths = self._max_over_ranks(own)
+
+        def transfer_seconds(probe: LinkProbe, device: torch.device) -> float:
+            for _ in range(1 if self._times else 2):  # A probe's first messages may fit into a shaped link's burst.
+                sizes = round(nbytes), compute / 2
+                times = probe.measure(transport, receivers, senders, *sizes, device, self._max_over_ranks)
+                self.report.add_traffic(probe.sent_bytes)
+            return times.transfer
+
+        whole = transfer_seconds(self._probe, self.device)
+        if not any_has_two_paths:
+            return compute, whole
+        self._whole_seconds = whole
+        return compute, transfer_seconds(self._host_probe, torch.device("cpu"))
 
     def _max_over_ranks(self, values: list[float]) -> list[float]:
         for level in self._levels:

@@ -114,6 +114,41 @@ def test_runs_that_take_local_steps(make: Callable[..., Any], lr: float, options
     assert run_ranks(exchanges, 2, "loopback", (make, lr, options)) == [[("gossip", 1)]] * 2
 
 
+class SignDescent(torch.optim.Optimizer):
+    def __init__(self, parameters: Any, lr: float) -> None:
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.sub_(parameter.grad.sign(), alpha=group["lr"])
+
+
+def test_an_unknown_optimizer_takes_local_steps_only_with_a_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines: list[str] = []
+    monkeypatch.setattr(RunReport, "note", lambda _, line: lines.append(line))
+    assert run_ranks(exchanges, 2, "loopback", (SignDescent, LOW, {})) == [[("gradient", 1)]] * 2
+    assert "the update rule of SignDescent is unknown" in lines[0]
+    assert run_ranks(exchanges, 2, "loopback", (SignDescent, LOW, {"period": "auto"})) == [[("gossip", 1)]] * 2
+
+
+def beside_frozen_weights(rank: int, is_adapter: bool) -> list[tuple[str, int]]:
+    with seeded(0):
+        inner = 2 if is_adapter else WIDTH
+        frozen = nn.Linear(WIDTH, WIDTH, bias=False).requires_grad_(False)
+        model = nn.Sequential(frozen, nn.Linear(WIDTH, inner, bias=False), nn.Linear(inner, WIDTH, bias=False))
+    nn.init.constant_(frozen.weight, 1.0)
+    optimizer = decentralize(model, AdamW(model[1:].parameters(), 1.5e-3), algorithm="cpd", transport=connect())
+    train(rank, model, optimizer, range(2))
+    return phases(optimizer)
+
+
+@pytest.mark.parametrize(("is_adapter", "kind"), [(True, "gossip"), (False, "gradient")])
+def test_frozen_weights_count_only_for_their_adapters(is_adapter: bool, kind: str) -> None:
+    assert run_ranks(beside_frozen_weights, 2, "loopback", (is_adapter,)) == [[(kind, 1)]] * 2
+
+
 def with_scheduler(rank: int) -> list[tuple[str, int]]:
     model, optimizer = start()
     LambdaLR(optimizer, lambda step: step / 1000)

@@ -14,8 +14,6 @@ from torch import Tensor, nn
 from decent_opt import Decentralized
 from decent_opt.integrations.ddp import GossipState
 from decent_opt.local_steps.cpd.step_size import BLOCK
-from decent_opt.local_steps.state.replica import Replica
-from decent_opt.replica.weight_size import weight_sums
 from decent_opt.testing import RankPool, run_ranks
 from decent_opt.topology import make_topology
 from tests.helpers.combinations import each_once
@@ -536,22 +534,6 @@ def with_scaler(rank: int, is_enabled: bool, fused: bool) -> list[float]:
 @pytest.mark.parametrize("fused", [False, True])
 def test_a_changing_loss_scale_does_not_change_the_factor(fused: bool) -> None:
     assert run_ranks(with_scaler, 2, "loopback", (True, fused)) == run_ranks(with_scaler, 2, "loopback", (False, fused))
-
-
-def test_a_new_embedding_does_not_dominate_the_weights_size() -> None:
-    weights = [torch.ones(256, 64), *(torch.full((128, 128), 0.04) for _ in range(7))]
-    squares, trained = weight_sums([(weight, True) for weight in weights], torch.device("cpu"))
-    assert (squares / trained).sqrt() == pytest.approx(0.04 * 2**0.5, rel=1e-3)  # instead of 0.36
-
-
-def test_weight_rms_counts_frozen_weights_but_no_masks_or_codes() -> None:
-    model = nn.ParameterList([torch.full((4,), 3.0), torch.full((7,), 2.0), torch.tensor([0.0, -1e9, -math.inf])])
-    model.append(nn.Parameter(torch.full((9,), 200, dtype=torch.uint8), requires_grad=False))
-    model.append(nn.Parameter(torch.full((2,), math.nan), requires_grad=False))
-    model[1].requires_grad = model[2].requires_grad = False
-    replica = Replica(torch.optim.AdamW([model[0]]), model)
-    squares, trained = weight_sums(replica.weights(), replica.device)
-    assert (squares / trained).sqrt() == math.sqrt((4 * 9 + 7 * 4) / 4)
 
 
 def slow_adamw(parameters: Any, **options: Any) -> Decentralized:

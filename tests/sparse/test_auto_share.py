@@ -1,5 +1,6 @@
 """`sparse` fits its share to the link and the learning rate, alike on all ranks, and a change loses nothing."""
 
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -8,9 +9,12 @@ import torch.distributed as dist
 from torch.distributed import fsdp
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from decent_opt.communication.link_probe import LinkProbe, LinkTimes
 from decent_opt.config.shares import most_slices
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.integrations.ddp_quantized import QuantizedState
+from decent_opt.monitoring.report import RunReport
+from decent_opt.replica import known_updates
 from decent_opt.sparse.auto_share import AutoShare
 from decent_opt.sparse.fresh_and_late import FreshAndLate
 from tests.helpers.slow_link import link
@@ -117,7 +121,11 @@ def test_the_factors_of_replicas_take_at_most_a_tenth_of_a_step(own_ranks, trans
 
 def agrees(rank, driver):
     periods = []
-    with link(transfer=0.9, compute=1.0 if rank == 1 else 0.01), launched(driver, algorithm="sparse") as (run, output):
+    with (
+        mock.patch.dict(known_updates._UPDATES["torch"], SGD=known_updates.Update()),  # The drivers have no other.
+        link(transfer=0.9, compute=1.0 if rank == 1 else 0.01),
+        launched(driver, algorithm="sparse") as (run, output),
+    ):
         for step in range(1, 34):
             run.set_lr(1e-5)
             if step == 30 and rank == 3:
@@ -161,11 +169,95 @@ def last_period(rank, transfer, lr, schedule, frozen):
         (9.0, 0.008, "rising", 0.0, 1),
         (9.0, 0.05, None, 0.0, 1),
         (9.0, 0.05, "declared", 0.0, 1),
-        (9.0, 0.05, None, 100.0, 4),
+        (9.0, 0.05, None, 100.0, 1),
     ],
 )
-def test_the_link_the_peak_rate_and_all_weights_decide(own_ranks, transfer, lr, schedule, frozen, period):
+def test_the_link_the_peak_rate_and_the_trained_weights_decide(own_ranks, transfer, lr, schedule, frozen, period):
     assert own_ranks.run(last_period, 2, (transfer, lr, schedule, frozen)) == [period] * 2
+
+
+class Unknown(torch.optim.Optimizer):
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1e-5})
+
+    def step(self, closure=None):
+        pass
+
+
+# The weights have an RMS of 1, and 64 x 32 elements.
+STEPS = {
+    "SGD": (partial(torch.optim.SGD, lr=1e-5), "the step of SGD depends on the size of the gradients"),
+    "unknown": (Unknown, "the update rule of Unknown is unknown"),
+    "RMSprop": (partial(torch.optim.RMSprop, lr=1e-3, momentum=0.9), "any delay needs at most 0.003"),
+}
+
+
+def choice_for(rank, engine, name, options):
+    with link(9.0), launcher(host_size=1, algorithm="sparse", **options) as output:
+        run = Run(engine, STEPS[name][0])
+        run.train(range(8), factor=1e-3)
+        return run.attachment.state.sparse.period, output.getvalue()
+
+
+@pytest.mark.parametrize(("engine", "name"), [("ddp", "SGD"), ("fsdp2", "SGD"), ("ddp", "unknown"), ("ddp", "RMSprop")])
+def test_the_preset_says_why_an_unknown_or_long_step_gets_no_delay(own_ranks, engine, name):
+    (period, log), (other_period, _) = own_ranks.run(choice_for, 2, (engine, name, {}))
+    assert period == other_period == 1
+    assert STEPS[name][1] in log
+
+
+def test_a_fixed_tau_delays_for_any_step(own_ranks):
+    assert [period for period, _ in own_ranks.run(choice_for, 2, ("ddp", "SGD", {"tau": 0.25}))] == [4, 4]
+
+
+def period_with_adapter(rank, engine):
+    """The rate is 0.02 times the adapter's own RMS, and 0.0007 times that with the frozen matrix."""
+    with link(9.0), launcher(host_size=1, algorithm="sparse"):
+        model = torch.nn.Sequential(*(torch.nn.Linear(*sides, bias=False) for sides in ((64, 64), (64, 2), (2, 64))))
+        for layer, value in zip(model, (0.07, 0.01, 0.01), strict=True):
+            torch.nn.init.constant_(layer.weight, value)
+        model[0].requires_grad_(False)
+        if engine == "ddp":
+            model = torch.nn.parallel.DistributedDataParallel(model)
+        elif engine == "fsdp2":
+            fsdp.fully_shard(model, mesh=mesh_of(dist.group.WORLD, (2,)))
+        else:
+            settings = {"use_orig_params": engine == "fsdp1", "device_id": torch.device("cpu")}
+            policy = None if engine == "fsdp1" else fsdp.wrap.ModuleWrapPolicy([torch.nn.Linear])
+            model = fsdp.FullyShardedDataParallel(model, auto_wrap_policy=policy, **settings)
+        optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 2e-4)
+        for _ in range(8):
+            model(torch.ones(64)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        return attachment_of(model).state.sparse.period
+
+
+@pytest.mark.parametrize("engine", ["ddp", "fsdp2", "fsdp1", "flat fsdp1"])
+def test_an_adapter_is_compared_with_its_frozen_matrix(own_ranks, engine):
+    assert own_ranks.run(period_with_adapter, 2, (engine,)) == [2, 2]
+
+
+@pytest.mark.parametrize(
+    ("is_sharded", "on_device", "on_host", "period"),
+    [
+        (False, 0.4, 1.9, 8),
+        (False, 0.2, 1.9, 1),  # Whole gradients never take the slow path.
+        (False, 1.9, 0.1, 2),  # nor the fast one
+        (False, 0.4, 99.0, 1),
+        (True, 0.4, 1.9, 2),
+    ],
+)
+def test_the_share_fits_the_path_of_the_slices(is_sharded, on_device, on_host, period):
+    def measure(_, transport, receivers, senders, nbytes, seconds, device, max_over_ranks):
+        return LinkTimes(0.0, on_host if device.type == "cpu" else on_device)
+
+    auto = AutoShare([mock.Mock(rank=0, size=1, gather=lambda item: [item])], 2, is_sharded)
+    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.ones(4))], 1e-5)
+    auto.before_update(optimizer, True, 63)
+    auto.device = torch.device("cuda")
+    with mock.patch.object(LinkProbe, "measure", measure), mock.patch.object(RunReport, "compute_seconds", 1.0):
+        assert auto.choose(64, 0, 1) == period
 
 
 def test_short_runs_and_high_or_unknown_rates_get_less_delay():

@@ -8,6 +8,7 @@ import torch
 
 from decent_opt.config import DecentConfig
 from decent_opt.local_steps.adam.find_moments import has_betas
+from decent_opt.replica.known_updates import stepping_optimizer
 
 
 @runtime_checkable
@@ -43,14 +44,6 @@ def is_adam(optimizer: Any) -> bool:
     """
     optimizer = stepping_optimizer(optimizer)
     return any(map(has_betas, optimizer.param_groups)) and not isinstance(optimizer, LearnsFromAverages)
-
-
-def stepping_optimizer(optimizer: Any) -> Any:
-    """Return the optimizer that performs the step.
-
-    With DeepSpeed, this differs from the optimizer whose parameter groups the worker uses.
-    """
-    return getattr(optimizer, "stands_for", optimizer)
 
 
 def always_updates(optimizer: torch.optim.Optimizer) -> bool:

@@ -25,6 +25,7 @@ from decent_opt.local_steps.state.param_groups import KEEPERS
 from decent_opt.local_steps.state.weight_like import WeightLikeState, find_weight_like, fits, near
 from decent_opt.replica.ddp_ignored import ddp_ignored_tensors, is_ddp_ignored
 from decent_opt.replica.fingerprint import place_in_model
+from decent_opt.replica.weight_size import Weight
 
 logger = logging.getLogger(__name__)
 
@@ -105,7 +106,7 @@ class Replica(Mixer):
         on_change: A callback that receives the trainable parameters when they, or the memory of one, have changed.
         keeps: A predicate for whether this rank steps and mixes a parameter. With `shard_state`, another rank of the
             host may do so instead.
-        weights: Returns the weights on this rank, including frozen ones, each with whether it is trained.
+        weights: Returns the weights on this rank, including frozen ones.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: torch.nn.Module | None = None) -> None:
@@ -123,7 +124,7 @@ class Replica(Mixer):
         self._seen: list[Tensor] = []  # kept alive so that their ids are not reused
         self.on_change: Callable[[dict[str, Tensor]], None] = lambda trainable: None
         self.keeps: Callable[[Tensor], bool] = lambda parameter: True
-        self.weights: Callable[[], Iterable[tuple[Tensor, bool]]] = partial(_weights, optimizer, model)
+        self.weights: Callable[[], Iterable[Weight]] = partial(_weights, optimizer, model)
         self.stepping = getattr(optimizer, "joined", [optimizer])  # a model may have several joined optimizers
         self.kind = " and ".join(type(one).__name__ for one in self.stepping)
         found = [weight_like_state_of(one) for one in self.stepping]
@@ -293,9 +294,11 @@ class Replica(Mixer):
             )
 
 
-def _weights(optimizer: torch.optim.Optimizer, model: torch.nn.Module | None) -> list[tuple[Tensor, bool]]:
+def _weights(optimizer: torch.optim.Optimizer, model: torch.nn.Module | None) -> list[Weight]:
     stepped = [p for group in optimizer.param_groups for p in group["params"]]
-    return [(p, p.requires_grad) for p in dict.fromkeys([*(() if model is None else model.parameters()), *stepped])]
+    # Under FSDP2, the optimizer steps shards of the model's parameters.
+    parts = {getattr(p, "whole", p): p for p in [*(() if model is None else model.parameters()), *stepped]}
+    return [Weight.of(p, part.requires_grad, None if part is p else part) for p, part in parts.items()]
 
 
 def weight_like_state_of(optimizer: torch.optim.Optimizer) -> WeightLikeState | None:

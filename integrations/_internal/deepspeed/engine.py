@@ -39,6 +39,7 @@ from decent_opt.monitoring import RoundRecord
 from decent_opt.replica.collectives import average_
 from decent_opt.replica.initial_sync import broadcast_differing_
 from decent_opt.replica.optimizer_step import Scaling
+from decent_opt.replica.weight_size import Weight
 
 
 class OffloadingOptimizer(Protocol):
@@ -92,7 +93,9 @@ class DecentEngine(EngineExtension):
             self._buffers,
             connect_mean=QuantizedMean,
         )
-        self.rounds.replica.weights = lambda: [(local_part(p), p.requires_grad) for p in engine.module.parameters()]
+        self.rounds.replica.weights = lambda: [
+            Weight.of(p, p.requires_grad, local_part(p)) for p in engine.module.parameters()
+        ]
         if masters.shares:
             self.rounds.auto_period.max_over_shards = self._max_over_shards
         # Rounds mix the master weights, but DeepSpeed would send gradients, which usually have 16 bits.

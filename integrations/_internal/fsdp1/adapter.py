@@ -48,6 +48,7 @@ from decent_opt.integrations._internal.fsdp1.flat_parameters import (
     gradient_layout,
     matrices_in,
     next_shard,
+    original_weights,
     stepped_tensors,
     trained_parameters,
 )
@@ -154,6 +155,8 @@ class FSDP1Adapter(EngineAdapter):
 
     def prepare_sparse(self, sparse: Sparse, hooks: Replacements) -> None:
         sparse.weights.locate = lambda _: dict(chain.from_iterable(map(stepped_tensors, self._handles)))
+        if sparse.auto:
+            sparse.auto.weights = lambda: chain.from_iterable(map(original_weights, self._handles))
 
     def _install_for_holding(self) -> None:
         replacements = self._attachment.replacements

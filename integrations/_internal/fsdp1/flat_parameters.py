@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from decent_opt._private_api import FSDP1_SHARDS
 from decent_opt.allreduce.sharded.layout import BufferLayout, FlatPart, matrices_of_parts
 from decent_opt.compression.tiles import Matrix
+from decent_opt.replica.weight_size import Weight
 
 Parameters = tuple[tuple[int, torch.Size], ...]  # their offsets and shapes
 
@@ -36,6 +37,19 @@ def stepped_tensors(handle: Any) -> Iterator[tuple[Tensor, list[slice]]]:
     yield flat, [slice(place.offset_in_shard, place.offset_in_shard + place.numel_in_shard) for place in places]
     for parameter in flat._params or ():
         yield parameter, [slice(None)]
+
+
+def original_weights(handle: Any) -> Iterator[Weight]:
+    """Yield this rank's part of each original parameter of a unit."""
+    flat = handle.flat_param
+    FSDP1_SHARDS.check(flat)
+    owners = flat._params or [flat] * len(flat._shapes)
+    for owner, shape, place in zip(owners, flat._shapes, flat._shard_param_infos, strict=True):
+        span = (
+            slice(place.offset_in_shard, place.offset_in_shard + place.numel_in_shard) if place.in_shard else slice(0)
+        )
+        weight = Weight.of(owner, owner.requires_grad, flat._local_shard[span])
+        yield weight if weight.values is None else weight._replace(shape=shape)  # That of quantized ones is packed.
 
 
 def next_shard(handle: Any) -> list[Tensor]:

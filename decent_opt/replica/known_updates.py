@@ -1,13 +1,13 @@
 """The optimizers whose update is known: what their learning rate means, and how they decay the weights.
 
-An optimizer's keys do not tell that, so the table lists classes. Only these get scaled steps (`step_scale.py`), and
-only their rates can be compared with the weights (`local_steps/high_rate.py`).
+An optimizer's keys do not tell that, so the table lists classes. Only these get scaled steps
+(`local_steps/step_scale.py`), and only their rates can be compared with the weights (`config/shares.py`).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from inspect import isfunction
@@ -15,7 +15,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from decent_opt.local_steps.adam.detect import stepping_optimizer
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 type Group = dict[str, Any]
 
@@ -32,6 +32,7 @@ class Update:
         momentum: If it normalizes a mean of its momentum and the gradient, returns the former's key and its weight.
         normalizes: Whether the length of a step hardly depends on that of the gradient, unlike SGD's.
         compiles_decay: Whether it compiles its step again for each number that `weight_decay` takes.
+        is_scalable: Whether `scale_steps` can sample what it normalizes.
     """
 
     decouples_decay: Callable[[Any, Group], bool] = lambda optimizer, group: False
@@ -39,6 +40,7 @@ class Update:
     momentum: Callable[[Group], tuple[str, float]] | None = None
     normalizes: bool = True
     compiles_decay: bool = False
+    is_scalable: bool = True
 
 
 def known_updates(optimizers: Iterable[Optimizer]) -> tuple[dict[Optimizer, Update], list[Optimizer]]:
@@ -54,6 +56,45 @@ def known_updates(optimizers: Iterable[Optimizer]) -> tuple[dict[Optimizer, Upda
     return updates, unknown
 
 
+def peak_step(optimizers: Collection[Optimizer], rms: float) -> float:
+    """Return the rate at which Adam's steps are as long as the longest of theirs, or infinity if that is unknown.
+
+    A peak that a scheduler has declared counts from the start. `rms` is the size of the weights.
+    """
+    if why_step_is_unknown(optimizers):
+        return math.inf
+    steps = [
+        float(group[name]) * update.size(group, rms)
+        for optimizer, update in known_updates(optimizers)[0].items()
+        for group in _shared_groups(optimizer)
+        for name in ("lr", "initial_lr", "max_lr")
+        if group.get(name) is not None
+    ]
+    return max(steps, default=0.0)
+
+
+def why_step_is_unknown(optimizers: Collection[Optimizer]) -> str | None:
+    """Return why the learning rates do not tell how far these optimizers move the weights, or None if they do."""
+    updates, unknown = known_updates(optimizers)
+    for optimizer in filter(_shared_groups, [*unknown, *updates]):
+        name = type(optimizer).__name__
+        if optimizer in unknown:
+            return f"the update rule of {name} is unknown"
+        if not updates[optimizer].normalizes:
+            return f"the step of {name} depends on the size of the gradients"
+        if not all(map(uses_rate, _shared_groups(optimizer))):
+            return f"{name} sets its own learning rate"
+    return None
+
+
+def stepping_optimizer(optimizer: Any) -> Any:
+    """Return the optimizer that performs the step.
+
+    With DeepSpeed, this differs from the optimizer whose parameter groups the worker uses.
+    """
+    return getattr(optimizer, "stands_for", optimizer)
+
+
 def known_class(optimizer: Optimizer) -> type[Optimizer] | None:
     """Return the optimizer's class, or the base class, whose `step` is in the table."""
     kind: type = type(optimizer)
@@ -63,6 +104,11 @@ def known_class(optimizer: Optimizer) -> type[Optimizer] | None:
 def uses_rate(group: Group) -> bool:
     """Return whether the update depends on the group's rate. Adafactor with relative steps at most reports it there."""
     return group.get("lr") is not None and not group.get("relative_step")
+
+
+def _shared_groups(optimizer: Optimizer) -> list[Group]:
+    """Leave out the groups that each rank trains alone. An empty one counts, since ZeRO-3 fills it only in a step."""
+    return [one for one in optimizer.param_groups if not (one["params"] and all(map(is_ddp_ignored, one["params"])))]
 
 
 def _muon_size(group: Group, rms: float) -> float:
@@ -91,6 +137,7 @@ _TORCHAO = Update(lambda optimizer, group: optimizer.is_adamw, compiles_decay=Tr
 _BITSANDBYTES = {
     **dict.fromkeys(("Adam", "AdamW", "PagedAdam", "PagedAdamW"), _ADAMW),
     **dict.fromkeys(("Adagrad", "RMSprop"), _WITH_L2_PENALTY),
+    **dict.fromkeys(("Lion", "PagedLion"), replace(_ADAMW, is_scalable=False)),  # Its momentum may have 8 bits.
     "SGD": _SGD,
 }
 _UPDATES: dict[str, dict[str, Update]] = {
