@@ -31,6 +31,7 @@ from decent_opt.monitoring.wording import format_bytes
 
 _SAVE_ID = ".decent_save"
 _COPIES = ".decent_copies"
+_RECEIVED = "received:"  # begins the name of a second entry in `_COPIES`, for a file that came from another disk
 _LONG_BYTES = 10**8  # 8 s at 100 Mbit/s
 _LISTED = 8  # names in a message
 START_OVER = "To start over, use a new output folder, or delete the old one on every host."
@@ -70,6 +71,17 @@ def begin_shards(folder: Path, patterns: Iterable[str], sharing: Collection[int]
 def local_files(folder: Path, patterns: Iterable[str]) -> set[str]:
     """Return the names of the files on this disk that match any of the glob patterns."""
     return {str(path.relative_to(folder)) for pattern in patterns for path in folder.glob(pattern) if path.is_file()}
+
+
+def received_files(folder: Path) -> set[str]:
+    """Return the names of the files that were fetched from another disk, and have not changed since."""
+    names = set()
+    for entry, mtime_ns in _copied(folder).items():
+        name = entry.removeprefix(_RECEIVED)
+        with suppress(OSError):
+            if name != entry and (folder / name).stat().st_mtime_ns == mtime_ns:
+                names.add(name)
+    return names
 
 
 def files_anywhere(
@@ -119,6 +131,7 @@ def fetch_files(
     if (total := sum(copy.size for copy in copies)) >= _LONG_BYTES and transport.rank == 0:
         say(f"copying {format_bytes(total)} of {folder} between hosts.{_better_order(needed, found, disk_of, hosts)}")
     if own_copies := {copy.name: copy.mtime_ns for copy in copies if transport.rank in (copy.source, copy.target)}:
+        own_copies |= {_RECEIVED + copy.name: copy.mtime_ns for copy in copies if transport.rank == copy.target}
         with suppress(OSError):  # The copy itself handles a full disk.
             (folder / _COPIES).write_text(json.dumps(_copied(folder) | own_copies), "utf-8")
             if save_id and not (folder / _SAVE_ID).exists():

@@ -6,7 +6,10 @@ earlier one's files wherever it writes none. Ranks cannot remove them together, 
     1. the rank that writes the common files first writes the save's ID to `decent_save.json`
     2. every rank adds the ID to its random state, as the comment of that zip archive, which torch ignores
     3. both also name the saves that they have found in the folder, so that no clock decides which is the latest
-    4. before a resume, each disk removes what the latest save would have overwritten on a shared disk
+    4. before a resume, each disk puts away what the latest save would have overwritten on a shared disk
+
+Step 4 deletes only copies that a resume has fetched. Other files move to a hidden subfolder, because they may be the
+script's own, or a backup that was restored on one host.
 
 The engines' shards are in subfolders with an ID of their own (`disks.py`). Files without an ID, as of earlier releases,
 are used unless they are known to be outdated.
@@ -26,13 +29,14 @@ from zipfile import BadZipFile, ZipFile, is_zipfile
 from pydantic import BaseModel
 
 from decent_opt._warnings import warn_for_job
-from decent_opt.checkpoint.disks import START_OVER, local_files, mixed_saves
-from decent_opt.communication import Transport, agreement
+from decent_opt.checkpoint.disks import START_OVER, listed, local_files, mixed_saves, received_files
+from decent_opt.communication import Transport, gather_results
 from decent_opt.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
 SAVE_FILE = "decent_save.json"
+_REPLACED = ".decent_replaced/files"  # Two levels deep, because the Trainer takes subfolders for adapters.
 _MAX_EARLIER = 32  # A zip archive's comment has at most 64 kB.
 
 
@@ -68,19 +72,32 @@ class _Label(BaseModel):
 
     Attributes:
         path: The folder on that rank. It tells the run's other checkpoints from earlier saves of this one.
-        earlier: The run and the path of each save that was in the folder before.
+        earlier: The ID and the path of the last save of each run that was in the folder before.
         is_finished: False while a framework that has no such mark of its own is writing.
     """
 
     id: SaveId
     path: str
-    earlier: list[tuple[str, str]]
+    earlier: list[tuple[SaveId, str]]
     is_finished: bool = True
 
     def replaces(self, other: _Label) -> bool:
         if (other.id.run, other.path) == (self.id.run, self.path):
             return other.id.number < self.id.number
-        return (other.id.run, other.path) in self.earlier
+        return any(
+            (other.id.run, other.path) == (save.run, path) and other.id.number <= save.number
+            for save, path in self.earlier
+        )
+
+
+class _Report(NamedTuple):
+    """What one rank finds in the folder."""
+
+    label: _Label | None
+    is_complete: bool
+    name: str
+    random_states: dict[int, _Label | None]
+    has_later_save_without_id: bool
 
 
 def new_run_id(transport: Transport) -> str:
@@ -110,20 +127,24 @@ def keep_latest_save(folder: Path, files: SavedFiles, transport: Transport, is_c
         is_complete: False if the framework's own mark of a complete checkpoint is missing on this disk.
 
     Raises:
-        ConfigError, Disagreement: On every rank, before any file is removed, if the latest save was interrupted, or
+        ConfigError, Disagreement: On every rank, before any file is touched, if the latest save was interrupted, or
             none is known to have replaced all others.
     """
     random_states = _labels_of_random_states(folder, files, transport)
     own = _label_of_folder(folder)  # Only now has its writer certainly finished.
-    reports = transport.gather((own, is_complete, folder.name, random_states))
-    labels = {rank: label for rank, (label, *_) in enumerate(reports) if label is not None}
+    is_overwritten = own is None and _has_later_save_without_id(folder, files)
+    reports = transport.gather(_Report(own, is_complete, folder.name, random_states, is_overwritten))
+    labels = {rank: report.label for rank, report in enumerate(reports) if report.label is not None}
     if not labels:
         return
-    of_ranks = [(rank, label) for *_, found in reports for rank, label in found.items() if label is not None]
+    of_ranks = [(rank, label) for one in reports for rank, label in one.random_states.items() if label is not None]
     witnesses = [*labels.values(), *(label for _, label in of_ranks)]
-    is_one_checkpoint = len({name for _, _, name, _ in reports}) == 1
+    is_one_checkpoint = len({report.name for report in reports}) == 1
     latest = _latest(folder, labels, witnesses if is_one_checkpoint else [])
-    if not any(label.id == latest and label.is_finished and reports[rank][1] for rank, label in labels.items()):
+    if overwritten := [rank for rank, report in enumerate(reports) if report.has_later_save_without_id]:
+        raise mixed_saves(folder, [min(labels), overwritten[0]])
+    complete = [label for rank, label in labels.items() if label.is_finished and reports[rank].is_complete]
+    if not any(label.id == latest for label in complete):
         raise ConfigError(
             f"The checkpoint in {str(folder)!r} must come from one save, got one that was interrupted and may have "
             f"left files of an earlier one. Resume from another checkpoint. {START_OVER}"
@@ -140,8 +161,10 @@ def keep_latest_save(folder: Path, files: SavedFiles, transport: Transport, is_c
         is_outdated = rank in current if label is None else label.id != latest
         if is_outdated:  # The state of m/n blocks is saved and fetched together with it.
             outdated += [f"decent_blocks/*-rank-{rank}.pt", files.random_state.format(rank)]
-    with agreement(transport):
-        _remove(folder, outdated)
+    moved = gather_results(transport, lambda: _put_away(folder, outdated))
+    if ranks := [rank for rank, names in enumerate(moved) if names]:
+        message = "A later save has replaced %s in %s on ranks %s. They were moved to its subfolder %s."
+        warn_for_job(logger, message, listed(set[str]().union(*moved)), folder, ranks, _REPLACED)
     if lost := {rank for rank, _ in of_ranks} - current:
         message = "Ranks %s resume without their random states, because those in %s were from another save."
         warn_for_job(logger, message, sorted(lost), folder)
@@ -149,9 +172,10 @@ def keep_latest_save(folder: Path, files: SavedFiles, transport: Transport, is_c
 
 def _new_label(folder: Path, save: SaveId, is_finished: bool = True) -> _Label:
     found = _label_of_folder(folder)
-    earlier = [] if found is None else [*found.earlier, (found.id.run, found.path)]
+    earlier = [] if found is None else [*found.earlier, (found.id, found.path)]
     path = str(folder.absolute())
-    others = [one for one in dict.fromkeys(earlier) if one != (save.run, path)]
+    last = {(one.run, place): (one, place) for one, place in earlier}
+    others = [one for key, one in last.items() if key != (save.run, path)]
     return _Label(id=save, path=path, earlier=others[-_MAX_EARLIER:], is_finished=is_finished)
 
 
@@ -184,6 +208,19 @@ def _labels_of_random_states(folder: Path, files: SavedFiles, transport: Transpo
     return own if len(ids) == 1 and None not in ids else read(range(transport.size))
 
 
+def _has_later_save_without_id(folder: Path, files: SavedFiles) -> bool:
+    """Return whether a job without decent-opt has saved common files here last. This uses only one disk's times."""
+    if not local_files(folder, files.common):
+        return False
+    with_id: list[int] = []
+    without_id: list[int] = []
+    for name in local_files(folder, [files.random_state.format("*")]):
+        with suppress(OSError):
+            times = without_id if _label_of_archive(folder / name) is None else with_id
+            times.append((folder / name).stat().st_mtime_ns)
+    return bool(with_id) and max(without_id, default=0) > max(with_id)
+
+
 def _label_of_folder(folder: Path) -> _Label | None:
     with suppress(OSError, ValueError):
         return _Label.model_validate_json((folder / SAVE_FILE).read_bytes())
@@ -196,8 +233,20 @@ def _label_of_archive(file: Path) -> _Label | None:
     return None
 
 
-def _remove(folder: Path, patterns: Iterable[str]) -> None:
-    """Remove files in the order of the patterns, so that a label outlasts the files that it describes."""
+def _put_away(folder: Path, patterns: Iterable[str]) -> set[str]:
+    """Delete or move the files that match, and return the names of those that were moved.
+
+    This follows the order of the patterns, so that a label outlasts the files that it describes.
+    """
+    received = received_files(folder)
+    moved = set()
     for pattern in patterns:
         for name in local_files(folder, [pattern]):
-            (folder / name).unlink(missing_ok=True)  # The disk's other ranks remove the same files.
+            with suppress(FileNotFoundError):  # The disk's other ranks handle the same files.
+                if name in received:
+                    (folder / name).unlink()
+                else:
+                    (folder / _REPLACED / name).parent.mkdir(parents=True, exist_ok=True)
+                    (folder / name).replace(folder / _REPLACED / name)
+                    moved.add(name)
+    return moved

@@ -1,5 +1,6 @@
 """A resume uses only the latest of the saves that have gone to one folder on several disks."""
 
+import os
 import shutil
 
 import pytest
@@ -12,7 +13,7 @@ from decent_opt.errors import DecentError
 from decent_opt.testing import run_ranks
 
 pytestmark = pytest.mark.timeout(60)
-FILES = SavedFiles(common=("model",), on_each_disk=("full",), random_state="random_{}")
+FILES = SavedFiles(common=("model*",), on_each_disk=("full",), random_state="random_{}")
 
 
 def save(root, hosts, run, number=1, *, has_id=True, is_finished=True, name="out"):
@@ -65,6 +66,47 @@ def test_a_save_by_one_rank_does_not_get_earlier_random_states(tmp_path, hosts, 
     save(tmp_path, "a", "run", 2)
     assert resume(tmp_path, hosts) == [["run2"] * 4, ["run2"] * 2]
     assert "Ranks [1] resume without their random states" in caplog.text
+
+
+def test_files_that_may_exist_nowhere_else_are_kept(tmp_path, caplog):
+    save(tmp_path, "ab", "run", 1)
+    (tmp_path / "a/out/model_ema").write_text("the script's own")
+    backup = shutil.copytree(tmp_path / "a", tmp_path / "backup")
+    save(tmp_path, "ab", "run", 2)
+    resume(tmp_path, "ab")
+    shutil.rmtree(tmp_path / "a")
+    backup.rename(tmp_path / "a")  # A rollback on one host looks like a disk that has missed a save.
+    before = contents(tmp_path / "a")
+    resume(tmp_path, "ab")
+    assert set(before.values()) <= set(contents(tmp_path / "a").values())
+    assert "full, model, model_ema" in caplog.text
+    assert "on ranks [0]" in caplog.text
+
+
+def test_outdated_copies_take_no_space(tmp_path, caplog):
+    for number in (1, 2):
+        save(tmp_path, "a", "run", number)
+        (tmp_path / "b/out").mkdir(parents=True, exist_ok=True)
+        assert resume(tmp_path, "ab")[1] == [f"run{number}"] * 2
+    assert not list(tmp_path.rglob(".decent_replaced"))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("later", ["has no ID", "continues a run that was copied"])
+def test_a_later_save_is_not_taken_for_a_replaced_one(tmp_path, later):
+    save(tmp_path, "ab", "old")
+    for file in contents(tmp_path):
+        os.utime(file, (1e9, 1e9))
+    if later == "has no ID":
+        save(tmp_path, "ba", "plain", has_id=False)
+    else:
+        shutil.rmtree(tmp_path / "b")
+        shutil.copytree(tmp_path / "a", tmp_path / "b")
+        save(tmp_path, "b", "fork")
+        save(tmp_path, "a", "old", 2)
+    before = contents(tmp_path)
+    assert all("must come from one save" in error for error in resume(tmp_path, "ab"))
+    assert contents(tmp_path) == before
 
 
 @pytest.mark.parametrize("fault", ["unrelated", "another name", "interrupted", "writer lost"])
