@@ -24,7 +24,7 @@ from weakref import WeakSet, ref
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
+from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from decent_opt._compile import untraced
 from decent_opt._patching import once
@@ -116,7 +116,9 @@ class RunningSums:
     def _watch(self, parameter: Tensor) -> None:
         key = id(parameter)
         if key not in self._hooks and parameter.requires_grad and parameter.is_leaf and parameter.numel():
-            self._hooks[key] = parameter, parameter.register_hook(partial(_before_accumulation, ref(self), key))
+            # torch would otherwise warn whenever the parameter goes to another process, such as a data loader's.
+            hook = unserializable_hook(partial(_before_accumulation, ref(self), key))
+            self._hooks[key] = parameter, parameter.register_hook(hook)
         if key in self._hooks:
             self._averaged[key] = parameter
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import warnings
 from contextlib import closing, contextmanager, nullcontext, redirect_stderr
 from unittest import mock
 
@@ -12,6 +13,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import FullyShardedDataParallel, ShardingStrategy
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import warn_if_has_hooks
 
 from decent_opt import QuantizedState, decentralize, quantized_hook
 from decent_opt.exchange import running_sums
@@ -120,6 +122,17 @@ def test_sums_that_differ_between_ranks_are_averaged_whole(ranks):
     (first, own), (second, other) = ranks.run(edit_on_one_rank, 2)
     assert torch.equal(first, second)
     assert (first - (own + other) / 2).norm() < 0.1 * first.norm()  # one quantization
+
+
+def check_hooks(rank):
+    with hooked() as model:
+        model(0, rank).backward()
+        with warnings.catch_warnings(action="error"):
+            warn_if_has_hooks(model.module.body.weight)
+
+
+def test_a_parameter_goes_to_another_process_without_a_warning(ranks):
+    ranks.run(check_hooks, 2)
 
 
 def train(rank, uses_no_sync, clear):
