@@ -221,7 +221,7 @@ class Sparse:
     def delay_(self, values: Tensor, places: Places, turn: Turn) -> None:
         """Run `Carry.exchange_`."""
         self.count(values)
-        self.carry.exchange_(values, places, turn, self.loss_scale())
+        self.carry.exchange_(values, places, turn, self.steps.number, self.loss_scale())
 
     def spread_(self, values: Tensor, places: Places, turn: Turn) -> None:
         """Run `Carry.spread_`."""

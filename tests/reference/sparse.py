@@ -2,6 +2,8 @@
 
 In step t > 1, a sender quantizes slice j of the sum of its gradients since it last sent that slice. With p slices and n
 hosts, j = t + (d - 1) max(1, p // (n - 1)) modulo p for an owner d hosts ahead.
+In a step with p > 1, a sender's gradient counts with a norm of at most 2.5 times the larger of the previous norm and
+the running mean of the nonzero norms, both as limited.
 The owner applies the fraction a (1 - a)^i of what has arrived i steps earlier, with a = min(1, 4 / (p + 2)).
 The weights follow the optimizer's trajectory x, the sum of its updates u: those farthest from x + k u move there.
 Each step has its own p and its own share of the weights.
@@ -29,7 +31,7 @@ def sharded_gradient(hosts: Sequence[History], owner: int, periods: Sequence[int
         fraction = shares[-1] * math.prod(1 - share for share in shares[step - 1 : -1])
         for distance in range(1, len(hosts)):
             sender = (owner - distance) % len(hosts)
-            rows, sums = _due(hosts[sender][:step], periods[:step], distance, len(hosts))
+            rows, sums = _due(_limited(hosts[sender][:step], periods[:step]), periods[:step], distance, len(hosts))
             total[rows] += fraction * quantize(sums, bits, sender)
     return total
 
@@ -49,6 +51,19 @@ def public_weights(
         weights[farthest] = target[farthest]
         trajectory = weights + (trajectory - weights).bfloat16()
     return weights.view_as(start)
+
+
+def _limited(history: History, periods: Sequence[int]) -> History:
+    """Return a sender's gradients without their spikes."""
+    gradients = []
+    mean = previous = 0.0
+    for gradient, period in zip(history, [1, *periods[1:]], strict=True):
+        norm = float(gradient.norm())
+        previous = min(norm, 2.5 * max(mean, previous)) if mean else norm
+        gradients.append(gradient * (previous / norm) if period > 1 and previous < norm else gradient)
+        if previous:
+            mean = 0.9 * mean + 0.1 * previous if mean else previous
+    return gradients
 
 
 def _due(history: History, periods: Sequence[int], distance: int, hosts: int) -> tuple[slice, Tensor]:
