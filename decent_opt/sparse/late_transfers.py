@@ -2,14 +2,20 @@
 
 Messages go through host memory, because NCCL would hold a GPU's multiprocessors for as long as they travel. A thread
 waits for the download and for the network. All kernels are launched by the caller, in program order.
+
+A transfer can take far longer than any bucket's, so it is cut into pieces, each of which has the whole timeout.
 """
 
 from __future__ import annotations
 
+import itertools
+import math
 import threading
 import time
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import torch
@@ -20,7 +26,16 @@ from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.transfers import PeerMessages, Steps, by_peer, places_in
 from decent_opt.communication import DistributedTransport, Traffic, Transport
 from decent_opt.communication.host_copy import HostCopy
+from decent_opt.communication.transport import Pending
 from decent_opt.errors import PeerLost
+
+_PIECES = 16  # of a message to a peer, within the next two bounds; each costs the host some time
+_MIN_PIECE_BYTES = 2**15
+_MAX_PIECE_BYTES = 2**22
+_PIECES_IN_FLIGHT = 4
+_COLLECTIVE_BYTES = 2**23  # per rank. Horovod's pieces are larger, because each takes round trips of its own.
+
+_Buffers = dict[int, Tensor]  # by peer
 
 
 class _Reduction(NamedTuple):
@@ -39,6 +54,7 @@ class LateTransfers:
         self._traveling: list[Steps] = []
         self._uploads: list[tuple[Tensor, Tensor]] = []  # each incoming message, and its place in host memory
         self._wait_for_transfer: Callable[[], Traffic] | None = None
+        self._rounds = itertools.count()
         self._lock = threading.Lock()  # Horovod's optimizers wait on threads of their own.
 
     def add(self, steps: Steps) -> None:
@@ -65,10 +81,9 @@ class LateTransfers:
             return {peer: torch.cat([copy.read() for copy in copies]) for peer, copies in downloads.items()}
 
         if isinstance(transport := self._transport, DistributedTransport):
-            transfer = transport.message_thread(lambda: transport.post_beside_rounds(sends(), receives).wait())
-            self._wait_for_transfer = transfer.result
+            self._wait_for_transfer = transport.message_thread(lambda: _transfer(transport, sends(), receives)).result
         else:
-            self._wait_for_transfer = transport.post(sends(), receives, round=-1).wait
+            self._wait_for_transfer = partial(_wait_in_turn, self._post_collectives(sends(), receives))
 
     def wait(self) -> None:
         """Wait until the link is idle. Threads and Horovod must do so before they post anything else."""
@@ -106,6 +121,56 @@ class LateTransfers:
         self._queued.clear()
         self._traveling.clear()
         self._uploads.clear()
+
+    def _post_collectives(self, sends: _Buffers, receives: _Buffers) -> list[Pending]:
+        """Post equally many pieces on all ranks, because each is a collective of Horovod.
+
+        It spans all ranks of the hosts, even if the transport joins only counterparts. Their messages differ in size.
+        """
+        mean_bytes = torch.tensor([sum(map(len, sends.values()))], dtype=torch.float64, device="cpu")
+        with self._meter.stalling():
+            getattr(self._transport, "everyone", self._transport).average_([mean_bytes])
+        count = max(1, math.ceil(mean_bytes.item() / _COLLECTIVE_BYTES))
+        round = next(self._rounds)  # Only the messages of a round may be in flight together.
+        pieces = _pieces(sends, receives, lambda message: message.tensor_split(count), count)
+        return [self._transport.post(*piece, round) for piece in pieces]
+
+
+def _transfer(transport: DistributedTransport, sends: _Buffers, receives: _Buffers) -> Traffic:
+    """Exchange the messages. Both ends cut a message alike, because only its length decides."""
+
+    def cut(message: Tensor) -> Sequence[Tensor]:
+        return message.split(min(max(math.ceil(len(message) / _PIECES), _MIN_PIECE_BYTES), _MAX_PIECE_BYTES))
+
+    # With one piece at a time, the link would idle for a round trip after each. With all at once, one direction could
+    # run ahead and starve the other for longer than the timeout.
+    traffic = Traffic()
+    posted: deque[Pending] = deque()
+    for piece in _pieces(sends, receives, cut):
+        if len(posted) == _PIECES_IN_FLIGHT:
+            traffic.include(posted.popleft().wait())
+        posted.append(transport.post_beside_rounds(*piece))
+    traffic.include(_wait_in_turn(posted))
+    return traffic
+
+
+def _pieces(
+    sends: _Buffers, receives: _Buffers, cut: Callable[[Tensor], Sequence[Tensor]], at_least: int = 0
+) -> list[tuple[_Buffers, _Buffers]]:
+    """Return the sends and the receives with the first piece of every message, those with the second, and so on."""
+    pieces: defaultdict[int, tuple[_Buffers, _Buffers]] = defaultdict(lambda: ({}, {}))
+    for direction, messages in enumerate((sends, receives)):
+        for peer, message in messages.items():
+            for index, piece in enumerate(cut(message)):
+                pieces[index][direction][peer] = piece
+    return [pieces[index] for index in range(max(len(pieces), at_least))]
+
+
+def _wait_in_turn(posted: Sequence[Pending]) -> Traffic:
+    traffic = Traffic()
+    for pending in posted:
+        traffic.include(pending.wait())
+    return traffic
 
 
 def _host_buffer(parts: list[Tensor]) -> Tensor:

@@ -43,10 +43,13 @@ class Subgroup:
     """A transport among some ranks of another one. All other ranks must make the same calls in their own subgroups.
 
     `average_` and `broadcast_` are meant for small tensors, because they send them to every rank.
+
+    Attributes:
+        everyone: The other transport, over which `sparse` agrees on the number of its calls.
     """
 
     def __init__(self, everyone: Transport, members: list[int]) -> None:
-        self._everyone = everyone
+        self.everyone = everyone
         self._members = members
         self.rank = members.index(everyone.rank)
         self.size = len(members)
@@ -54,19 +57,19 @@ class Subgroup:
     def post(self, sends: Mapping[int, Tensor], receives: Mapping[int, Tensor], round: int) -> Pending:
         outgoing = {self._members[peer]: message for peer, message in sends.items()}
         incoming = {self._members[peer]: message for peer, message in receives.items()}
-        return _SubgroupPending(self._everyone.post(outgoing, incoming, round), self._members)
+        return _SubgroupPending(self.everyone.post(outgoing, incoming, round), self._members)
 
     def average_(self, tensors: Sequence[Tensor]) -> int:
         for tensor in tensors:
             tensor.copy_(self._stack(tensor).mean(0))
-        return (self._everyone.size - 1) * sum(tensor.nbytes for tensor in tensors)
+        return (self.everyone.size - 1) * sum(tensor.nbytes for tensor in tensors)
 
     def broadcast_(self, tensors: Sequence[Tensor], source: int = 0) -> None:
         for tensor in tensors:
             tensor.copy_(self._stack(tensor)[source])
 
     def gather[Item](self, item: Item) -> list[Item]:
-        items = self._everyone.gather(item)
+        items = self.everyone.gather(item)
         return [items[member] for member in self._members]
 
     def close(self) -> None:
