@@ -44,7 +44,7 @@ PATCHES: dict[str, list[tuple[str, str, str]]] = {
     ],
     "With sparse": [
         ("torch.amp.GradScaler", "scale", "Find the scaler of each backward pass."),
-        ("torch.optim.Optimizer", "__init__", "Notice a Muon, whose first gradients need more bits under sparse."),
+        ("torch.optim.Optimizer", "__init__", "Notice a new optimizer or a Muon before its first gradients."),
         ("torch.optim.Optimizer", "step", "Only in a class such as Adam whose step is extended: isolate its update."),
         ("torch.optim.Optimizer", "load_state_dict", "Drop delayed gradients that no longer apply."),
         ("torch.nn.Module", "load_state_dict", "Do the same for a module."),

@@ -1,7 +1,7 @@
 """A DDP communication hook that replaces the all-reduce of gradients with a quantized one.
 
     model.register_comm_hook(QuantizedState(bits=4), quantized_hook)
-    model.register_comm_hook(QuantizedState(algorithm="sparse"), quantized_hook)
+    model.register_comm_hook(QuantizedState(model=model, algorithm="sparse"), quantized_hook)
 
 Replicas stay bit-identical. By default the optimizer is untouched, and there is no state to save. The algorithm is in
 `allreduce/quantized.py`.
@@ -11,6 +11,7 @@ Replicas stay bit-identical. By default the optimizer is untouched, and there is
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Any, cast
+from weakref import ref
 
 import torch
 import torch.distributed as dist
@@ -37,7 +38,8 @@ class QuantizedState:
 
     Args:
         bits: The bits per gradient element: 2, 3 or 4. By default 4, and 2 with `sparse`.
-        model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks.
+        model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks. It also
+            lets buckets share their transfers, on a long link and with `sparse`.
         process_group: The group that the DDP model was built on, if that is not the default group.
         host_size: The number of consecutive ranks that average their gradients exactly before they are quantized.
             "auto" detects the hosts. With 1, or on a single host, all traffic is quantized.
@@ -54,6 +56,7 @@ class QuantizedState:
     """
 
     _last_bucket = -1  # the index of the latest bucket of the step in progress
+    _ddp: ref[DistributedDataParallel] | None = None
     config: DecentConfig | None = None  # the options of a state that has more than `bits`
 
     def __init__(
@@ -88,6 +91,7 @@ class QuantizedState:
             self._allreduce.index(model.parameters())
         if isinstance(ddp, DistributedDataParallel):
             self._allreduce.use_device(ddp.device)
+            self._ddp = ref(ddp)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
     @classmethod
@@ -154,7 +158,7 @@ class QuantizedState:
 
     def __getstate__(self) -> dict[str, Any]:
         # DDP keeps the states of its hooks, so copying or pickling the model must work.
-        kept = {name: value for name, value in vars(self).items() if name != "monitor"}
+        kept = {name: value for name, value in vars(self).items() if name not in ("monitor", "_ddp")}
         return kept | {"_allreduce": None, "report": self.monitor.report.enabled}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -172,7 +176,10 @@ class QuantizedState:
 
 def quantized_hook(state: QuantizedState, bucket: dist.GradBucket) -> torch.futures.Future[Tensor]:
     """Average a bucket of gradients with the quantized all-reduce, overlapped with the rest of the backward pass."""
-    return average_bucket(state, bucket, may_defer=False)  # A script's wrapper may wait for each future.
+    ddp = None if state._ddp is None else state._ddp()
+    # A script's wrapper may wait for each future, and DDP may skip its last bucket.
+    is_direct = ddp is not None and (quantized_hook, state) in getattr(ddp, "_comm_hooks", ())
+    return average_bucket(state, bucket, is_direct and not getattr(ddp, "skip_all_reduce_unused_params", False))
 
 
 def average_bucket(state: QuantizedState, bucket: dist.GradBucket, may_defer: bool) -> torch.futures.Future[Tensor]:

@@ -33,6 +33,9 @@ class ReplicatedRank:
         self._parameters = list(model)
         self._buckets = _ddp_buckets(self._parameters)
         self._gradients = [gradient((sum(map(Tensor.numel, bucket)),), torch.float32) for bucket in self._buckets]
+        if method == "sparse":  # The stand-in has the same zeros as this rank, which would count as a mask.
+            for flat in self._gradients:
+                flat.masked_fill_(flat == 0, 2**-20)
         self._buffers = [flat.clone() for flat in self._gradients]
         for bucket, buffer in zip(self._buckets, self._buffers, strict=True):
             for parameter, part in zip(bucket, buffer.split(list(map(Tensor.numel, bucket))), strict=True):
@@ -57,7 +60,7 @@ class ReplicatedRank:
         if self._allreduce is not None:
             for bucket, buffer in zip(self._buckets, self._buffers, strict=True):
                 offsets = accumulate(map(Tensor.numel, bucket), initial=0)
-                self._allreduce.start(buffer, list(map(matrix_of, bucket, offsets)), bucket)
+                self._allreduce.start(buffer, list(map(matrix_of, bucket, offsets)), bucket, may_defer=True)
             self._allreduce.end_step()
         self._clip(self._parameters, 1.0)
         self._optimizer.step()

@@ -1,10 +1,11 @@
 """The all-reduce of a model's replicas, as the engines call it: blocking, queued or in the background.
 
-It checks that all ranks have the same layout, and passes each buffer to the model's present method:
+An engine adds the buckets of a backward pass, and then finishes them. This class checks that all ranks have the same
+layout, and passes each bucket to the model's present method:
 
-    allreduce    quantizes it                                              `allreduce/quantized.py`
-    sparse       quantizes only its low-rank factors and a slice           `sparse/fresh_and_late.py`
-    blocks       samples m/n blocks of it                                  `sparsification/allreduce.py`
+    allreduce    quantizes it                                                           `allreduce/quantized.py`
+    sparse       lets it wait for `finish`, and sends low-rank factors and a slice      `sparse/fresh_and_late.py`
+    blocks       samples m/n blocks of it                                               `sparsification/allreduce.py`
 
 Every integration thus has all three, and a run can change to the method of its checkpoint while it is attached to a
 model. Each method gets only what is new in a gradient that was averaged before (`running_sums.py`). On a long link,
@@ -19,7 +20,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from numbers import Integral
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -50,7 +51,7 @@ from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import Monitor
 
 if TYPE_CHECKING:
-    from decent_opt.sparse.fresh_and_late import Schedule
+    from decent_opt.sparse.fresh_and_late import FreshAndLate, Schedule
     from decent_opt.sparse.method import Sparse
     from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks
 
@@ -58,6 +59,22 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 BUCKET_BYTES = 25_000_000
+
+
+class _Bucket(NamedTuple):
+    """A flat buffer of gradients, and what the ranks have agreed on for it.
+
+    Attributes:
+        keys: The parameter of each matrix.
+        earlier: The means of earlier exchanges that the gradients include.
+        schedule: That of `sparse`, if it is the method.
+    """
+
+    buffer: Tensor
+    matrices: tuple[Matrix, ...]
+    keys: Sequence[Hashable]
+    earlier: list[Earlier]
+    schedule: Schedule | None
 
 
 class QuantizedAllReduce:
@@ -120,6 +137,7 @@ class QuantizedAllReduce:
         self._devices: set[torch.device] = set()
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._queue = TransferQueue(lambda: transport, self.meter, self._measure_bytes_in_flight())
+        self._delayed: FreshAndLate | None = None  # which has taken the latest bucket that waits
         self._deferred: Tensor | None = None  # the latest buffer that `start` has left unfinished
 
     @classmethod
@@ -204,55 +222,88 @@ class QuantizedAllReduce:
 
     @property
     def combines(self) -> bool:
-        """Whether buckets share their transfers, because the link is long."""
-        return self._queue.in_flight > 0 and self.blocks is None
+        """Whether buckets share their transfers, because the link is long or `sparse` may slice them."""
+        may_slice = self._sparse is not None and self._sparse.config.slices > 1
+        return may_slice or (self._queue.in_flight > 0 and self.blocks is None)
 
     @property
     def is_busy(self) -> bool:
         """Whether a reduction waits for `finish`. The answer is the same on all ranks."""
-        return self._queue.is_busy
+        return self._queue.is_busy or (self._delayed is not None and self._delayed.is_busy)
 
-    # -- the choice of the method --------------------------------------------------------------------------------
+    # -- a bucket's way ------------------------------------------------------------------------------------------
 
-    def _average(
+    def _bucket(
         self,
         buffer: Tensor,
-        matrices: tuple[Matrix, ...],
-        parameters: Sequence[Hashable],
-        schedule: Schedule | None,
-        earlier: list[Earlier],
-        is_queued: bool,
+        matrices: Sequence[Matrix],
+        keys: Sequence[Hashable],
+        sums: tuple[Sequence[Hashable], Sequence[Matrix], float] | None,
+    ) -> _Bucket:
+        """Take the votes for a bucket. Collective, and in program order.
+
+        Args:
+            sums: If the buffer holds whole `.grad`s and no new gradients: their tensors, their places and their factor.
+        """
+        earlier = []
+        if sums is not None and self.transport.size > 1 and not (self.state.lossless and self._sparse is None):
+            tensors, places, factor = sums
+            spans = (slice(place.offset, place.offset + place.numel) for place in places)
+            earlier = self.running_sums.take(tensors, spans, factor)
+        return _Bucket(buffer.detach(), tuple(matrices), keys, earlier, self._schedule(keys, bool(earlier)))
+
+    def _add(
+        self, bucket: _Bucket, is_queued: bool, then: Callable[[], object] | None = None, copied_bytes: int = 0
     ) -> None:
+        """Begin a bucket's reduction. `TransferQueue.then` documents the last two arguments."""
+        buffer, matrices, keys, earlier, schedule = bucket
         self._check_layout(matrices, buffer.dtype, buffer.device)
         self.meter.costs.has_gradients = True
         difference = Difference(buffer, earlier, self._exact_mean, self.size)
+        is_waiting = False
         if self.blocks is not None:
             self._queue.add(difference.subtract(), 0, buffer.device)
             self._queue.finish()
-            self._average_blocks(self.blocks, buffer, matrices, parameters)
+            self._average_blocks(self.blocks, buffer, matrices, keys)
             difference.add()
-            return
-        parts = self._quantized.partitions(matrices, self.bits, buffer.dtype, buffer.device)
-        self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
-        is_exact = self.state.is_exact
-        steps = None
-        if schedule is not None and (sparse := self._sparse) is not None:
-            sparse.count(buffer, matrices)
-            keys = [None if key in sparse.dense_keys else key for key in parameters]
-            delayed = sparse.replicas_over(self.transport, self._reduction, self.meter)
-            steps = delayed.average(buffer, list(zip(keys, matrices, strict=True)), schedule, is_exact)
-        if steps or earlier:
-            # Factors are so small that a long link combines them until the backward pass ends.
-            nbytes = len(buffer) * self.bits // 8 if schedule is None or schedule.period == 1 else 0
-            steps = steps or self._reduction(buffer, matrices, is_exact)
-            self._queue.add(difference.around(steps), nbytes, buffer.device)
-            if not is_queued:
-                self._queue.finish()
-            return
-        for part in parts:
+        else:
+            bits = None if self.state.is_exact else self.bits
+            parts = self._quantized.partitions(matrices, self.bits, buffer.dtype, buffer.device)
+            self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
+            if schedule is not None and self._sparse is not None:
+                is_waiting = self._offer(self._sparse, bucket, schedule)
+                bits = schedule.whole_bits
+            if earlier:
+                steps = difference.around(self._reduction(buffer, matrices, bits))
+                self._queue.add(steps, len(buffer) * self.bits // 8, buffer.device)
+            elif not is_waiting:
+                self._quantize(buffer, matrices, bits, is_queued)
+        if then is not None:
+            (self._delayed if is_waiting and self._delayed is not None else self._queue).then(then, copied_bytes)
+
+    def _finish(self) -> None:
+        if self._delayed is not None:
+            self._delayed.finish()
+        self._queue.finish()
+
+    def _offer(self, sparse: Sparse, bucket: _Bucket, schedule: Schedule) -> bool:
+        """Return whether `sparse` takes a bucket. A running sum it never delays."""
+        from decent_opt.sparse.fresh_and_late import Replicas  # The default method never loads it.
+
+        sparse.count(bucket.buffer, bucket.matrices)
+        self._delayed = sparse.delayed_of(Replicas(self._reduction, self._queue, self.transport, self.size, self.meter))
+        self._delayed.free_link()
+        keys = [None if key in sparse.dense_keys else key for key in bucket.keys]
+        matrices = list(zip(keys, bucket.matrices, strict=True))
+        return not bucket.earlier and self._delayed.add(bucket.buffer, matrices, schedule)
+
+    def _quantize(self, buffer: Tensor, matrices: tuple[Matrix, ...], bits: int | None, is_queued: bool) -> None:
+        """Run the default method, at once unless it `is_queued`."""
+        is_exact = bits is None
+        for part in self._quantized.partitions(matrices, bits or self.bits, buffer.dtype, buffer.device):
             if is_queued:
                 numel = max(span.stop - span.start for span in part.spans)
-                nbytes = numel * buffer.itemsize if is_exact else numel * self.bits // 8
+                nbytes = numel * buffer.itemsize if bits is None else numel * bits // 8
                 self._queue.add(self._quantized.steps(buffer, part, is_exact, _new_bytes), nbytes, buffer.device)
             else:
                 for sends, receives in self._quantized.steps(buffer, part, is_exact, self._scratch.take):
@@ -260,11 +311,11 @@ class QuantizedAllReduce:
             self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
 
     def _exact_mean(self, vector: Tensor) -> Steps:
-        return self._reduction(vector, [Matrix(0, 1, len(vector))], True)
+        return self._reduction(vector, [Matrix(0, 1, len(vector))], None)
 
-    def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], is_exact: bool) -> Steps:
-        parts = self._quantized.partitions(tuple(matrices), self.bits, buffer.dtype, buffer.device)
-        return together(self._quantized.steps(buffer, part, is_exact, _new_bytes) for part in parts)
+    def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], bits: int | None) -> Steps:
+        parts = self._quantized.partitions(tuple(matrices), bits or self.bits, buffer.dtype, buffer.device)
+        return together(self._quantized.steps(buffer, part, bits is None, _new_bytes) for part in parts)
 
     def _average_blocks(
         self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
@@ -298,18 +349,17 @@ class QuantizedAllReduce:
         with self._blocking():
             for tensors, parameters in groups:
                 parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
-                for bucket in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
-                    buffer, matrices, copy_back = flattened(bucket)
-                    keys = [parameter_of[tensor] for tensor in bucket]
-                    schedule = self._schedule(keys)
-                    earlier = self._earlier(keys, matrices, schedule)
-                    self._average(buffer, matrices, keys, schedule, earlier, self.combines)
-                    if copy_back is not None:
-                        self._queue.then(copy_back, buffer.nbytes)
+                for members in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
+                    buffer, matrices, copy_back = flattened(members)
+                    keys = [parameter_of[tensor] for tensor in members]
+                    bucket = self._bucket(buffer, matrices, keys, (keys, matrices, 1.0))
+                    self._add(bucket, self.combines, copy_back, buffer.nbytes)
+                    if self._queue.in_flight == 0:
+                        self._queue.send_if_due()
                 for tensor in tensors:
                     if tensor.is_sparse:
                         self._average_sparse(tensor)
-            self._queue.finish()
+            self._finish()
 
     @untraced
     def average_flat_(
@@ -328,18 +378,15 @@ class QuantizedAllReduce:
         """
         if self.size > 1:
             with self._blocking():
-                schedule = self._schedule(parameters)
-                earlier = []
-                if accumulator is not None:
-                    earlier = self._earlier(accumulator[:1], [Matrix(0, 1, len(buffer))], schedule, accumulator[1])
-                self._average(buffer.detach(), tuple(matrices), parameters, schedule, earlier, self.combines)
-                self._queue.finish()
+                sums = None if accumulator is None else (accumulator[:1], [Matrix(0, 1, len(buffer))], accumulator[1])
+                self._add(self._bucket(buffer, matrices, parameters, sums), self.combines)
+                self._finish()
 
     @untraced
     def skip_buffer(self) -> None:
         """Stand in for `average_flat_` if this rank's shard is empty, because `sparse` may ask all shards to vote."""
         if self.size > 1:
-            self._schedule(())
+            self._schedule((), False)
 
     @untraced
     def enqueue_(
@@ -352,15 +399,14 @@ class QuantizedAllReduce:
     ) -> None:
         """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
         with self._blocking():
-            self._average(buffer.detach(), tuple(matrices), parameters, self._schedule(parameters), [], is_queued=True)
-            self._queue.then(then, buffer.nbytes if is_copy else 0)
+            self._add(self._bucket(buffer, matrices, parameters, None), True, then, buffer.nbytes if is_copy else 0)
             self._queue.send_if_due()
 
     @untraced
     def finish(self) -> None:
         """Complete what `enqueue_` has begun."""
         with self._blocking():
-            self._queue.finish()
+            self._finish()
 
     @untraced
     def start(
@@ -375,10 +421,9 @@ class QuantizedAllReduce:
         if self._deferred is not None and self._deferred.device != buffer.device:
             self._finish_deferred()
         self._deferred = buffer if is_deferred else None
-        schedule = self._schedule(parameters)
-        earlier = self._earlier(parameters, matrices, schedule)
-        average = partial(self._average, buffer.detach(), tuple(matrices), parameters, schedule, earlier, self.combines)
-        send = self._queue.send_if_due if is_deferred else self._queue.finish
+        bucket = self._bucket(buffer, matrices, parameters, (parameters, matrices, 1.0))
+        average = partial(self._add, bucket, self.combines)
+        send = self._queue.send_if_due if is_deferred else self._finish
 
         def exchange() -> None:
             average()
@@ -388,6 +433,8 @@ class QuantizedAllReduce:
 
     def fills_transfer(self, waiting: int, total: int, remaining: int) -> bool:
         """Return whether enough of a pass's buckets wait for `average_groups_`. The arguments count their elements."""
+        if self._sparse is not None and self._sparse.period > 1:
+            return False
         size = self.bits / 8 * self.transport.size / self.size
         return waiting * size >= transfer_bytes(self._queue.in_flight, total * size, remaining * size)
 
@@ -452,6 +499,7 @@ class QuantizedAllReduce:
         self.monitor.report.finish()
         self._background.close()
         self._queue.clear()
+        self._delayed = None
         self._scratch.clear()
         self._indices.clear()
         self.running_sums.clear()
@@ -484,20 +532,13 @@ class QuantizedAllReduce:
 
     def _finish_deferred(self) -> None:
         if self._deferred is not None:
-            self._background.run(self._queue.finish, self._deferred)
+            self._background.run(self._finish, self._deferred)
             self._deferred = None
 
-    def _schedule(self, parameters: Sequence[Hashable]) -> Schedule | None:
-        return None if self._sparse is None else self._sparse.schedule(parameters, self.levels)
-
-    def _earlier(
-        self, parameters: Sequence[Hashable], matrices: Sequence[Matrix], schedule: Schedule | None, scale: float = 1.0
-    ) -> list[Earlier]:
-        """Return the earlier means in a buffer, unless its mean will be exact anyway."""
-        if self.transport.size == 1 or (self.state.lossless and (schedule is None or schedule.period == 1)):
-            return []
-        spans = (slice(matrix.offset, matrix.offset + matrix.numel) for matrix in matrices)
-        return self.running_sums.take(parameters, spans, scale)
+    def _schedule(self, keys: Sequence[Hashable], are_sums: bool) -> Schedule | None:
+        if self._sparse is None:
+            return None
+        return self._sparse.schedule(keys, self.levels, lambda: self.state.is_exact, are_sums)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""

@@ -5,27 +5,28 @@
 #include "lanes.h"
 
 #define RANK 4
-#define FULL_SHARE 0.6 /* These three are as in passes_table.py. */
-#define DENSE_SHARE 0.99
-#define RIDGE 1e-3
-enum { IS_USED, IS_FULL, IS_DENSE, IS_STALE };
+#define RIDGE 1e-3 /* These three are as in passes_table.py. */
+#define HASH_MASK 0xFFFF
+#define HASH_FACTOR 0x9E37
 
 typedef struct {
-    int64_t rows, columns, sketch, right, factors, offset, rank, is_stale, is_repeated;
-    uint16_t *carry, *late, *if_skipped;
-    float *basis, *rate;
+    int64_t rows, columns, sketch, right, factors, rank;
+    char *gradient;
+    float *basis;
+    uint16_t *carry, *late;
 } Row;
+
+typedef struct { int32_t nonzeros, rows, columns, hash; } Counts;
 
 typedef struct {
     int64_t offset, count;
-    uint16_t *values, *if_skipped;
+    uint16_t *values;
 } Slice;
 
 typedef float Square[RANK][RANK];
 
 INLINE float *own_right_of(const Row *m, float *factors) { return factors + m->factors + 2 * RANK * RANK; }
 INLINE float *left_of(const Row *m, float *factors) { return own_right_of(m, factors) + RANK * m->columns; }
-INLINE uint16_t *flags_of(const Row *m, uint16_t *sketches) { return sketches + m->sketch + m->rank * m->rows; }
 
 INLINE float element(const void *values, int is_half, int64_t i) {
     return is_half ? from_bfloat16(((const uint16_t *)values)[i]) : ((const float *)values)[i];
@@ -36,7 +37,6 @@ INLINE int32_t larger(int32_t a, int32_t b) { return a > b ? a : b; }
 INLINE int is_finite(float x) { return magnitude(x) < 0x7F800000; }
 INLINE float zero_unless(int condition, float x) { return float_of(bits_of(x) & -condition); }
 INLINE float rounded(float x) { return from_bfloat16(to_bfloat16(x)); }
-INLINE float share_of(float late, float rate) { return fmaf(late, rate, 0); } /* A product would be fused with a sum. */
 
 /* -- registers ----------------------------------------------------------------------------------------------------- */
 
@@ -90,9 +90,9 @@ INLINE void put_halves(uint16_t *x, int n, Lanes values) {
     else for (int i = 0; i < n; i++) x[i] = halves[i];
 }
 
-INLINE Lanes only(Words mask, Lanes values) { return (Lanes)(mask & (Words)values); }
-INLINE Lanes finite_of(Lanes values) { return only(size_of(values) < all(INFINITY), values); }
-INLINE Lanes plain_nans(Lanes values) { return (Lanes)((Words)values & ((values == values) | ~0xFFFF)); }
+INLINE Lanes get_gradient(const char *row, int is_half, int64_t j, int n) {
+    return is_half ? get_halves((const uint16_t *)row + j, n) : get((const float *)row + j, n);
+}
 
 INLINE float sum_of(Lanes values) {
     float sum = 0;
@@ -177,112 +177,89 @@ static void update_basis(const Row *m, const uint16_t *right, Square left_gram, 
 
 /* -- the first pass ------------------------------------------------------------------------------------------------ */
 
-INLINE void add_register(int64_t j, int n, int64_t columns, const char *gradient, int is_half, float factor,
-                         uint16_t *carry, const float *basis, Lanes *sums, Words *nonzeros) {
+INLINE void sketch_register(int64_t j, int n, int64_t columns, const char *gradient, int is_half, const float *basis,
+                            Lanes *sums, Words *nonzeros) {
     __builtin_prefetch(gradient + (is_half ? 2 : 4) * (j + AHEAD));
-    __builtin_prefetch(carry + j + AHEAD);
-    Lanes values = is_half ? get_halves((const uint16_t *)gradient + j, n) : get((const float *)gradient + j, n);
-    Lanes total = values * factor + get_halves(carry + j, n);
+    Lanes values = get_gradient(gradient, is_half, j, n);
     *nonzeros -= values != 0;
-    put_halves(carry + j, n, plain_nans(total));
-    for (int k = 0; k < RANK; k++) sums[k] += total * get(basis + k * columns + j, n);
+    for (int k = 0; k < RANK; k++) sums[k] += values * get(basis + k * columns + j, n);
 }
 
-/* Return the number of nonzeros in a row of the gradient. */
-INLINE int32_t add_row(int64_t columns, const char *gradient, int is_half, float factor, uint16_t *carry,
-                       const float *basis, float *sketch) {
-    Lanes sums[RANK] = {0};
-    Words nonzeros = {0};
-    FOR_REGISTERS(columns, add_register(j, n, columns, gradient, is_half, factor, carry, basis, sums, &nonzeros));
-    for (int k = 0; k < RANK; k++) sketch[k] = sum_of(sums[k]);
-    int32_t count = 0;
-    for (int i = 0; i < LANES; i++) count += nonzeros[i];
-    return count;
-}
-
-/* target += factor (rate late) */
-static void add_share(int64_t count, uint16_t *target, const uint16_t *late, float rate, float factor) {
-#pragma omp simd
-    for (int64_t j = 0; j < count; j++)
-        target[j] = to_bfloat16(from_bfloat16(target[j]) + factor * share_of(from_bfloat16(late[j]), rate));
-}
-
-INLINE void add_matrix(const Row *m, const char *gradient, int is_half, float factor, int is_cumulative,
-                       uint16_t *sketches, int32_t *restrict is_used) {
-    int64_t columns = m->columns, nonzeros = 0, used_rows = 0, used_columns = 0;
+INLINE Counts sketch_matrix(const Row *m, int is_half, float factor, uint16_t *sketches, int32_t *restrict is_used) {
+    int64_t columns = m->columns;
+    const char *gradient = m->gradient;
+    Counts counts = {0};
     memset(is_used, 0, columns * sizeof *is_used);
-    for (int64_t i = 0, start = 0; i < m->rows; i++, start += columns, gradient += (is_half ? 2 : 4) * columns) {
-        if (!m->is_repeated && m->if_skipped) memcpy(m->if_skipped + start, m->carry + start, 2 * columns);
-        if (m->is_repeated && is_cumulative) {
-            float rate = *m->rate / (1 - *m->rate);
-            if (m->if_skipped) add_share(columns, m->if_skipped + start, m->late + start, rate, -1);
-            add_share(columns, m->carry + start, m->late + start, rate, -1);
-            add_share(columns, m->late + start, m->late + start, rate, 1);
-        }
-        float sketch[RANK];
-        int32_t count = add_row(columns, gradient, is_half, factor, m->carry + start, m->basis, sketch);
-        for (int k = 0; k < m->rank; k++) sketches[m->sketch + k * m->rows + i] = to_bfloat16(sketch[k]);
-        nonzeros += count;
-        used_rows += count > 0;
-        if (count == columns) used_columns = columns;
-        if (count && !used_columns)
+    for (int64_t i = 0; i < m->rows; i++, gradient += (is_half ? 2 : 4) * columns) {
+        Lanes sums[RANK] = {0};
+        Words nonzeros = {0};
+        FOR_REGISTERS(columns, sketch_register(j, n, columns, gradient, is_half, m->basis, sums, &nonzeros));
+        for (int k = 0; k < m->rank; k++) sketches[m->sketch + k * m->rows + i] = to_bfloat16(sum_of(sums[k]) * factor);
+        int32_t count = 0;
+        for (int lane = 0; lane < LANES; lane++) count += nonzeros[lane];
+        counts.nonzeros += count;
+        counts.rows += count > 0;
+        counts.hash = (counts.hash + count * (((i * HASH_FACTOR ^ i >> 3) & HASH_MASK) | 1)) & HASH_MASK;
+        if (count == columns) counts.columns = columns;
+        if (count && !counts.columns)
             for (int64_t j = 0; j < columns; j++) is_used[j] |= element(gradient, is_half, j) != 0;
     }
-    if (!used_columns)
-        for (int64_t j = 0; j < columns; j++) used_columns += is_used[j];
-    uint16_t *flags = flags_of(m, sketches);
-    flags[IS_USED] = to_bfloat16(nonzeros > 0);
-    flags[IS_FULL] = to_bfloat16(nonzeros > FULL_SHARE * used_rows * used_columns);
-    flags[IS_DENSE] = to_bfloat16(nonzeros > DENSE_SHARE * used_rows * used_columns);
-    flags[IS_STALE] = to_bfloat16(m->is_stale);
+    if (!counts.columns)
+        for (int64_t j = 0; j < columns; j++) counts.columns += is_used[j];
+    return counts;
 }
 
-void add_and_sketch(const Row *table, int64_t count, const char *buffer, int is_half, float scale, int is_cumulative,
-                    uint16_t *sketches, uint16_t *rights, float *factors) {
+void sketch(const Row *table, int64_t count, int is_half, float scale, uint16_t *sketches, uint16_t *rights,
+            float *factors, Counts *counts) {
     for (const Row *m = table; m < table + count; m++) {
         int32_t *scratch = (int32_t *)own_right_of(m, factors);
-        if (is_half) add_matrix(m, buffer + 2 * m->offset, 1, 1 / scale, is_cumulative, sketches, scratch);
-        else add_matrix(m, buffer + 4 * m->offset, 0, 1 / scale, is_cumulative, sketches, scratch);
+        if (is_half) counts[m - table] = sketch_matrix(m, 1, 1 / scale, sketches, scratch);
+        else counts[m - table] = sketch_matrix(m, 0, 1 / scale, sketches, scratch);
     }
 }
 
 /* -- the second pass ----------------------------------------------------------------------------------------------- */
 
-INLINE void project_register(int64_t j, int n, int64_t columns, int height, const uint16_t *carry,
+INLINE void project_register(int64_t j, int n, int64_t columns, int height, const char *gradient, int is_half,
                              Lanes weights[][RANK], float *right) {
     Lanes sums[RANK];
     for (int k = 0; k < RANK; k++) sums[k] = get(right + k * columns + j, n);
-    __builtin_prefetch(carry + height * (columns + j));
+    __builtin_prefetch(gradient + (is_half ? 2 : 4) * height * (columns + j));
+    if (!is_half) __builtin_prefetch(gradient + 4 * height * (columns + j) + 64);
     for (int i = 0; i < height; i++) {
-        Lanes values = get_halves(carry + i * columns + j, n);
+        Lanes values = get_gradient(gradient, is_half, i * columns + j, n);
         for (int k = 0; k < RANK; k++) sums[k] += weights[i][k] * values;
     }
     for (int k = 0; k < RANK; k++) put(right + k * columns + j, n, sums[k]);
 }
 
-/* right += left carry, for `height` rows. Several at once save loads and stores of `right`. */
-INLINE void project_rows(const Row *m, int64_t first, int height, const float *left, float *right) {
+/* right += left gradient, for `height` rows. Several at once save loads and stores of `right`. */
+INLINE void project_rows(const Row *m, int is_half, int64_t first, int height, const float *left, float *right) {
     int64_t columns = m->columns;
-    const uint16_t *carry = m->carry + first * columns;
+    const char *gradient = m->gradient + (is_half ? 2 : 4) * first * columns;
     Lanes weights[4][RANK];
     for (int i = 0; i < height; i++)
         for (int k = 0; k < RANK; k++) weights[i][k] = all(left[k * m->rows + first + i]);
-    FOR_REGISTERS(columns, project_register(j, n, columns, height, carry, weights, right));
+    FOR_REGISTERS(columns, project_register(j, n, columns, height, gradient, is_half, weights, right));
 }
 
-void project(const Row *table, int64_t count, uint16_t *sketches, uint16_t *rights, float *factors) {
+INLINE void project_matrix(const Row *m, int is_half, const float *left, float *right) {
+    memset(right, 0, RANK * m->columns * sizeof *right);
+    int64_t i = 0;
+    for (; i + 4 <= m->rows; i += 4) project_rows(m, is_half, i, 4, left, right);
+    for (; i < m->rows; i++) project_rows(m, is_half, i, 1, left, right);
+}
+
+void project(const Row *table, int64_t count, int is_half, float scale, uint16_t *sketches, uint16_t *rights,
+             float *factors) {
     for (const Row *m = table; m < table + count; m++) {
         float *left = left_of(m, factors), *right = own_right_of(m, factors);
-        float is_full = flags_of(m, sketches)[IS_FULL] != 0;
         widen(m->rank, m->rows, sketches + m->sketch, left);
         for (int k = 0; k < m->rank; k++) normalize(m->rows, left + k * m->rows, 1e-30f);
-        for (int64_t i = 0; i < RANK * m->rows; i++) left[i] = rounded(left[i]) * is_full;
+        for (int64_t i = 0; i < RANK * m->rows; i++) left[i] = rounded(left[i]);
         put_on_grid(m->rows, left);
-
-        memset(right, 0, RANK * m->columns * sizeof *right);
-        int64_t i = 0;
-        for (; i + 4 <= m->rows; i += 4) project_rows(m, i, 4, left, right);
-        for (; i < m->rows; i++) project_rows(m, i, 1, left, right);
+        if (is_half) project_matrix(m, 1, left, right);
+        else project_matrix(m, 0, left, right);
 
         Square *gram = (Square *)(factors + m->factors), whitening, inverse = {0};
         gram_of(m->rows, left, *gram);
@@ -291,7 +268,7 @@ void project(const Row *table, int64_t count, uint16_t *sketches, uint16_t *righ
             for (int b = 0; b < RANK; b++)
                 for (int k = 0; k < RANK; k++) inverse[a][b] += whitening[k][a] * whitening[k][b];
         transform(m->columns, right, inverse);
-        for (int64_t j = 0; j < m->rank * m->columns; j++) rights[m->right + j] = to_bfloat16(right[j]);
+        for (int64_t j = 0; j < m->rank * m->columns; j++) rights[m->right + j] = to_bfloat16(right[j] / scale);
         widen(m->rank, m->columns, rights + m->right, right);
     }
 }
@@ -304,56 +281,44 @@ INLINE Lanes product(int64_t j, int n, int64_t columns, const Lanes *left, const
     return sum;
 }
 
-/* `is_plain` if the matrix is dense and not stale. */
 INLINE void deliver_register(int64_t j, int n, int64_t columns, char *gradient, int is_half, uint16_t *carry,
                              uint16_t *late, const Lanes *left, const float *own_right, const float *right, float rate,
-                             float scale, int is_plain, int is_dense, int is_stale) {
+                             float scale, float factor) {
     __builtin_prefetch(gradient + (is_half ? 2 : 4) * (j + AHEAD), 1);
     __builtin_prefetch(carry + j + AHEAD);
     __builtin_prefetch(late + j + AHEAD);
+    Lanes rest = get_gradient(gradient, is_half, j, n) * factor - product(j, n, columns, left, own_right);
+    put_halves(carry + j, n, get_halves(carry + j, n) + rest);
     Lanes kept = get_halves(late + j, n);
-    Lanes own = product(j, n, columns, left, own_right), fresh = product(j, n, columns, left, right);
-    if (!is_plain) {
-        Words is_covered = (kept != 0) | -is_dense;
-        own = only(is_covered, own), fresh = only(is_covered, fresh);
-        kept = (Lanes)((Words)kept & -!is_stale);
-    }
-    put_halves(carry + j, n, finite_of(get_halves(carry + j, n) - own));
-    Lanes share = multiply_add(kept, all(rate), all(0)), values = (fresh + share) * scale;
+    Lanes share = multiply_add(kept, all(rate), all(0)); /* A product would be fused with a sum. */
+    Lanes values = (product(j, n, columns, left, right) + share) * scale;
     put_halves(late + j, n, kept - share);
     if (is_half) put_halves((uint16_t *)gradient + j, n, values);
     else put((float *)gradient + j, n, values);
 }
 
-INLINE void deliver_matrix(const Row *m, char *gradient, int is_half, float scale, const uint16_t *flags,
-                           const float *left, const float *own_right, const float *right) {
+INLINE void deliver_matrix(const Row *m, int is_half, float scale, float rate, const float *left,
+                           const float *own_right, const float *right) {
     int64_t columns = m->columns;
-    int is_dense = flags[IS_DENSE] != 0, is_stale = flags[IS_STALE] != 0;
-    float rate = *m->rate;
+    char *gradient = m->gradient;
     for (int64_t i = 0; i < m->rows; i++, gradient += (is_half ? 2 : 4) * columns) {
         uint16_t *carry = m->carry + i * columns, *late = m->late + i * columns;
         Lanes weights[RANK];
         for (int k = 0; k < RANK; k++) weights[k] = all(left[k * m->rows + i]);
-        if (m->if_skipped && !is_stale) add_share(columns, m->if_skipped + i * columns, late, rate, 1);
-#define DELIVER(is_plain)                                                                                              \
-    FOR_REGISTERS(columns, deliver_register(j, n, columns, gradient, is_half, carry, late, weights, own_right, right,  \
-                                            rate, scale, is_plain, is_dense, is_stale))
-        if (is_dense && !is_stale) DELIVER(1);
-        else DELIVER(0);
+        FOR_REGISTERS(columns, deliver_register(j, n, columns, gradient, is_half, carry, late, weights, own_right, right,
+                                                rate, scale, 1 / scale));
     }
 }
 
 /* `right` is scratch memory for RANK rows of the widest matrix. */
-void deliver(const Row *table, int64_t count, char *buffer, int is_half, float scale, int is_cumulative,
-             uint16_t *sketches, uint16_t *rights, float *factors, float rate, float *right) {
+void deliver(const Row *table, int64_t count, int is_half, float scale, uint16_t *sketches, uint16_t *rights,
+             float *factors, float rate, float *right) {
     for (const Row *m = table; m < table + count; m++) {
-        const uint16_t *flags = flags_of(m, sketches);
         const float *left = left_of(m, factors), *own_right = own_right_of(m, factors);
-        *m->rate = flags[IS_USED] && (is_cumulative || !m->is_repeated) ? rate : 0;
         widen(m->rank, m->columns, rights + m->right, right);
         put_on_grid(m->columns, right);
-        if (is_half) deliver_matrix(m, buffer + 2 * m->offset, 1, scale, flags, left, own_right, right);
-        else deliver_matrix(m, buffer + 4 * m->offset, 0, scale, flags, left, own_right, right);
+        if (is_half) deliver_matrix(m, 1, scale, rate, left, own_right, right);
+        else deliver_matrix(m, 0, scale, rate, left, own_right, right);
         update_basis(m, rights + m->right, *(Square *)(factors + m->factors), right);
     }
 }
@@ -362,7 +327,6 @@ void deliver(const Row *table, int64_t count, char *buffer, int is_half, float s
 
 void take_slices(const Slice *table, int64_t count, uint16_t *flat) {
     for (const Slice *s = table; s < table + count; s++) {
-        if (s->if_skipped) add_share(s->count, s->if_skipped, s->values, 1, -1);
         memcpy(flat + s->offset, s->values, 2 * s->count);
         memset(s->values, 0, 2 * s->count);
     }

@@ -11,28 +11,27 @@ from torch import Tensor
 
 from decent_opt.config.shares import MAX_RANK
 from decent_opt.native.cpu import kernel
-from decent_opt.native.passes_table import Bucket, Slice, slice_table
+from decent_opt.native.passes_table import Group, Slice, slice_table
 
 DTYPES = (torch.float32, torch.bfloat16)
 """The dtypes of gradients that the kernels support."""
 
 
-def add_and_sketch_(bucket: Bucket) -> None:
+def sketch_(group: Group) -> None:
     """Run the first pass."""
-    _call("add_and_sketch", bucket.table, len(bucket.entries), *_gradients(bucket), *_factors(bucket))
+    _call("sketch", group.table, len(group.entries), *_arguments(group), _pointer(group.counts))
 
 
-def project_(bucket: Bucket) -> None:
+def project_(group: Group) -> None:
     """Run the second pass."""
-    _call("project", bucket.table, len(bucket.entries), *_factors(bucket))
+    _call("project", group.table, len(group.entries), *_arguments(group))
 
 
-def deliver_(bucket: Bucket) -> None:
+def deliver_(group: Group, rate: float) -> None:
     """Run the third pass."""
-    scratch = bucket.factors.new_empty(MAX_RANK * max(place.columns for place in bucket.places))
-    arguments = *_gradients(bucket), *_factors(bucket), c_float(bucket.rate), _pointer(scratch)
-    _call("deliver", bucket.table, len(bucket.entries), *arguments)
-    torch.autograd.graph.increment_version(bucket.buffer)
+    scratch = group.factors.new_empty(MAX_RANK * max(place.columns for place in group.places))
+    _call("deliver", group.table, len(group.entries), *_arguments(group), c_float(rate), _pointer(scratch))
+    torch.autograd.graph.increment_version([entry.gradient for entry in group.entries])
 
 
 def take_slices_(slices: Sequence[Slice], flat: Tensor) -> None:
@@ -50,13 +49,10 @@ def _call(name: str, table: Sequence[int], count: int, *arguments: object) -> No
     kernel(name, None)(c_void_p(rows.buffer_info()[0]), c_int64(count), *arguments)
 
 
-def _gradients(bucket: Bucket) -> tuple[object, ...]:
-    is_half = bucket.buffer.dtype == torch.bfloat16
-    return _pointer(bucket.buffer), c_int(is_half), c_float(float(bucket.loss_scale)), c_int(bucket.is_cumulative)
-
-
-def _factors(bucket: Bucket) -> tuple[c_void_p, ...]:
-    return _pointer(bucket.sketches), _pointer(bucket.rights), _pointer(bucket.factors)
+def _arguments(group: Group) -> tuple[object, ...]:
+    is_half = group.entries[0].gradient.dtype == torch.bfloat16
+    buffers = map(_pointer, (group.sketches, group.rights, group.factors))
+    return c_int(is_half), c_float(float(group.loss_scale)), *buffers
 
 
 def _pointer(tensor: Tensor) -> c_void_p:

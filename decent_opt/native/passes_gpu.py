@@ -1,7 +1,7 @@
 """Launchers of `passes_triton.py`. They implement `sparse/passes_reference.py`.
 
-All run on the current stream, and none synchronizes with the host. A bucket takes four launches, and the slices of a
-whole model two. Tables are uploaded only when they change.
+All run on the current stream, and none synchronizes with the host. A group of matrices takes four launches, and
+the slices of a whole model two. Tables are uploaded only when they change.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from decent_opt.config.shares import MAX_RANK
 from decent_opt.native import gpu
-from decent_opt.native.passes_table import Bucket, Place, Slice, slice_table
+from decent_opt.native.passes_table import Group, Place, Slice, slice_table
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 """The dtypes of gradients that the kernels support."""
@@ -39,7 +39,7 @@ DELIVER_WARPS = 4
 SLICE_BLOCK = 4096
 SLICE_WARPS = 8
 
-_COUNTERS = 4  # of a matrix, before those of its columns
+_COUNTERS = 5  # of a matrix, before those of its columns
 _FUSED = {"num_stages": 1, "enable_fp_fusion": True}
 _UNFUSED = _FUSED | {"enable_fp_fusion": False}  # Gradients and late parts must match the other implementations' bits.
 _zeros: dict[object, Tensor] = {}  # by device and stream
@@ -55,42 +55,42 @@ class _Starts(NamedTuple):
     partials: list[int]
 
 
-def add_and_sketch_(bucket: Bucket) -> None:
+def sketch_(group: Group) -> None:
     """Run the first pass."""
-    starts, tables = _tables(bucket)
-    counters = _counters(bucket.buffer.device, starts.counters[-1])
-    with gpu.on(bucket.buffer.device):
-        _kernels().add_and_sketch[(starts.sketch[-1],)](
-            *tables, *_gradients(bucket), bucket.sketches, counters,
-            ROWS=SKETCH_ROWS, COLUMNS=SKETCH_COLUMNS, num_warps=SKETCH_WARPS, **_UNFUSED,
+    starts, arguments = _arguments(group)
+    counters = _counters(group.factors.device, starts.counters[-1])
+    with gpu.on(group.factors.device):
+        _kernels().sketch[(starts.sketch[-1],)](
+            *arguments, group.sketches, group.counts, counters,
+            ROWS=SKETCH_ROWS, COLUMNS=SKETCH_COLUMNS, num_warps=SKETCH_WARPS, **_FUSED,
         )  # fmt: skip
 
 
-def project_(bucket: Bucket) -> None:
+def project_(group: Group) -> None:
     """Run the second pass."""
-    starts, tables = _tables(bucket)
-    counters = _counters(bucket.buffer.device, starts.counters[-1])
-    partials = bucket.factors.new_empty(starts.partials[-1])
-    with gpu.on(bucket.buffer.device):
-        _kernels().left_factor[(len(bucket.entries),)](
-            tables[0], bucket.sketches, bucket.factors, BLOCK=LEFT_BLOCK, num_warps=LEFT_WARPS, **_UNFUSED
+    starts, arguments = _arguments(group)
+    counters = _counters(group.factors.device, starts.counters[-1])
+    partials = group.factors.new_empty(starts.partials[-1])
+    with gpu.on(group.factors.device):
+        _kernels().left_factor[(len(group.entries),)](
+            arguments[0], group.sketches, group.factors, BLOCK=LEFT_BLOCK, num_warps=LEFT_WARPS, **_UNFUSED
         )
         _kernels().project[(starts.project[-1],)](
-            *tables, bucket.rights, bucket.factors, partials, counters,
+            *arguments, group.rights, group.factors, partials, counters,
             ROWS=PROJECT_ROWS, BANDS=PROJECT_BANDS, COLUMNS=PROJECT_COLUMNS, STEP=PROJECT_STEP,
             num_warps=PROJECT_WARPS, **_FUSED,
         )  # fmt: skip
 
 
-def deliver_(bucket: Bucket) -> None:
+def deliver_(group: Group, rate: float) -> None:
     """Run the third pass."""
-    starts, tables = _tables(bucket)
-    with gpu.on(bucket.buffer.device):
-        _kernels().deliver[(len(bucket.entries) + starts.deliver[-1],)](
-            *tables, *_gradients(bucket), bucket.sketches, bucket.rights, bucket.factors, float(bucket.rate),
+    starts, arguments = _arguments(group)
+    with gpu.on(group.factors.device):
+        _kernels().deliver[(len(group.entries) + starts.deliver[-1],)](
+            *arguments, group.rights, group.factors, float(rate),
             ROWS=DELIVER_ROWS, COLUMNS=DELIVER_COLUMNS, STEP=DELIVER_STEP, num_warps=DELIVER_WARPS, **_UNFUSED,
         )  # fmt: skip
-    torch.autograd.graph.increment_version(bucket.buffer)
+    torch.autograd.graph.increment_version([entry.gradient for entry in group.entries])
 
 
 def take_slices_(slices: Sequence[Slice], flat: Tensor) -> None:
@@ -104,7 +104,7 @@ def add_slices_(slices: Sequence[Slice], flat: Tensor) -> None:
 
 
 def _move_slices(slices: Sequence[Slice], flat: Tensor, is_taken: bool) -> None:
-    starts = _sums(_tiles(stop - start, SLICE_BLOCK) for start, stop, *_ in slices)
+    starts = _sums(_tiles(stop - start, SLICE_BLOCK) for start, stop, _ in slices)
     tables = [gpu.table(numbers, torch.int64, flat.device) for numbers in (slice_table(slices), tuple(starts))]
     with gpu.on(flat.device):
         _kernels().move_slices[(starts[-1],)](
@@ -112,11 +112,17 @@ def _move_slices(slices: Sequence[Slice], flat: Tensor, is_taken: bool) -> None:
         )
 
 
-def _tables(bucket: Bucket) -> tuple[_Starts, tuple[Tensor, int]]:
-    """Return the `_Starts`, and the first two arguments of a kernel: the table, followed by those, and its length."""
+def _arguments(group: Group) -> tuple[_Starts, tuple[Tensor, int, Tensor, Tensor]]:
+    """Return the `_Starts`, and a kernel's first arguments: `table`, `count`, `like` and `loss_scale`."""
+    device = group.factors.device
     sizes = SKETCH_ROWS, PROJECT_ROWS, PROJECT_BANDS, PROJECT_COLUMNS, DELIVER_ROWS, DELIVER_COLUMNS
-    starts, numbers = _starts(tuple(bucket.places), sizes)
-    return starts, (gpu.table(bucket.table + numbers, torch.int64, bucket.buffer.device), len(bucket.entries))
+    starts, numbers = _starts(tuple(group.places), sizes)
+    if isinstance(group.loss_scale, Tensor):
+        scale = group.loss_scale.to(device, torch.float32, non_blocking=True)
+    else:
+        scale = gpu.table((float(group.loss_scale),), torch.float32, device)
+    table = gpu.table(group.table + numbers, torch.int64, device)
+    return starts, (table, len(group.entries), group.entries[0].gradient, scale)
 
 
 @lru_cache(maxsize=4096)
@@ -132,15 +138,6 @@ def _starts(places: tuple[Place, ...], sizes: tuple[int, ...]) -> tuple[_Starts,
         partials=_sums(count * MAX_RANK * columns for count, columns in bands),
     )
     return starts, tuple(chain.from_iterable(part[:-1] for part in starts))
-
-
-def _gradients(bucket: Bucket) -> tuple[Tensor, Tensor, int]:
-    device = bucket.buffer.device
-    if isinstance(bucket.loss_scale, Tensor):
-        scale = bucket.loss_scale.to(device, torch.float32, non_blocking=True)
-    else:
-        scale = gpu.table((float(bucket.loss_scale),), torch.float32, device)
-    return bucket.buffer, scale, int(bucket.is_cumulative)
 
 
 def _counters(device: torch.device, count: int) -> Tensor:

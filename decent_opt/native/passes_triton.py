@@ -1,8 +1,9 @@
 """The Triton kernels of `sparse` for replicas. `sparse/passes_reference.py` defines what they do.
 
-`table` has the rows of `Bucket.table` for `count` matrices, followed by the `_Starts` of `passes_gpu.py`. Factors are
-transposed, (rank, length), and padded with zeros to `RANK` rows. Matrices whose rows are aligned to four elements take
-a path with vector loads (`ALIGNED`). Four, not eight, gives float32 and bfloat16 tiles the same layout in registers.
+`table` has the rows of `Group.table` for `count` matrices, followed by the `_Starts` of `passes_gpu.py`. The gradients
+have the dtype of `like`. Factors are transposed, (rank, length), and padded with zeros to `RANK` rows. Matrices whose
+rows are aligned to four elements take a path with vector loads (`ALIGNED`). Four, not eight, gives float32 and bfloat16
+tiles the same layout in registers.
 Loops begin at 0, because Triton 3.9 can lose the alignment of addresses that depend on a computed lower bound.
 
 Where a result needs several programs, each counts itself in when it is done, and the last one combines their parts in
@@ -19,64 +20,52 @@ from decent_opt.native import passes_table
 RANK = tl.constexpr(passes_table.MAX_RANK)
 GRAMS = tl.constexpr(passes_table.GRAMS)
 RIDGE = tl.constexpr(passes_table.RIDGE)
-FULL_SHARE = tl.constexpr(passes_table.FULL_SHARE)
-DENSE_SHARE = tl.constexpr(passes_table.DENSE_SHARE)
+COUNTS = tl.constexpr(passes_table.COUNTS)
+HASH_MASK = tl.constexpr(passes_table.HASH_MASK)
+HASH_FACTOR = tl.constexpr(passes_table.HASH_FACTOR)
 IS_INTERPRETED = tl.constexpr(triton.knobs.runtime.interpret)
 
-# The fields of a row of the table, the lists of `_Starts`, the flags, and a matrix's counters.
-HEIGHT, WIDTH, SKETCH, RIGHT, FACTORS, OFFSET, USED_RANK, OWN_STALE, IS_REPEATED = map(tl.constexpr, range(9))
-CARRY, LATE, IF_SKIPPED, BASIS, RATE, FIELDS = map(tl.constexpr, range(9, 15))
+# The fields of a row of the table, the lists of `_Starts`, and a matrix's counters.
+HEIGHT, WIDTH, SKETCH, RIGHT, FACTORS, USED_RANK, GRADIENT, BASIS, CARRY, LATE, FIELDS = map(tl.constexpr, range(11))
 SKETCH_STARTS, PROJECT_STARTS, DELIVER_STARTS, COUNTER_STARTS, PARTIAL_STARTS = map(tl.constexpr, range(5))
-IS_USED, IS_FULL, IS_DENSE, IS_STALE = map(tl.constexpr, range(4))
-DONE, NONZEROS, USED_ROWS, FULL_ROWS, BY_COLUMN = map(tl.constexpr, range(5))
+DONE, NONZEROS, USED_ROWS, FULL_ROWS, HASH, BY_COLUMN = map(tl.constexpr, range(6))
 
 
 # -- the first pass ------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["count", "is_cumulative"], do_not_specialize_on_alignment=["buffer", "loss_scale"])
-def add_and_sketch(
-    table: tl.tensor, count: tl.tensor, buffer: tl.tensor, loss_scale: tl.tensor, is_cumulative: tl.tensor,
-    sketches: tl.tensor, counters: tl.tensor, ROWS: tl.constexpr, COLUMNS: tl.constexpr,
+@triton.jit(do_not_specialize=["count"], do_not_specialize_on_alignment=["like", "loss_scale"])
+def sketch(
+    table: tl.tensor, count: tl.tensor, like: tl.tensor, loss_scale: tl.tensor,
+    sketches: tl.tensor, counts: tl.tensor, counters: tl.tensor, ROWS: tl.constexpr, COLUMNS: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Add `ROWS` whole rows of a gradient to the carry per program. The last program of a matrix writes its flags."""
+    """Read `ROWS` whole rows of a gradient per program. The last program of a matrix writes its counts."""
     index, program = _find(_starts(table, count, SKETCH_STARTS), count, tl.program_id(0))
     entry = table + FIELDS * index
-    rows, columns, rank = _shape(entry)
-    gradient = buffer + tl.load(entry + OFFSET)
-    sketch = sketches + tl.load(entry + SKETCH)
+    rows, columns, _ = _shape(entry)
+    gradient = tl.load(entry + GRADIENT).to(like.dtype)
+    sketches += tl.load(entry + SKETCH)
     counters += tl.load(_starts(table, count, COUNTER_STARTS) + index)
     factor = 1.0 / tl.load(loss_scale)
     first = program * ROWS
 
     if _is_aligned(gradient, columns):
-        _add_rows(entry, gradient, factor, is_cumulative, first, sketch, counters, ROWS, COLUMNS, True)
+        _sketch_rows(entry, gradient, factor, first, sketches, counters, ROWS, COLUMNS, True)
     else:
-        _add_rows(entry, gradient, factor, is_cumulative, first, sketch, counters, ROWS, COLUMNS // 4, False)
+        _sketch_rows(entry, gradient, factor, first, sketches, counters, ROWS, COLUMNS // 4, False)
     if _is_last(counters + DONE, tl.cdiv(rows, ROWS)):
-        _write_flags(sketch + rank * rows, counters, columns, tl.load(entry + OWN_STALE) != 0, COLUMNS)
+        _write_counts(counts + COUNTS * index, counters, columns, COLUMNS)
 
 
 @triton.jit
-def _add_rows(
-    entry: tl.tensor, gradient: tl.tensor, factor: tl.tensor, is_cumulative: tl.tensor, first: tl.tensor,
+def _sketch_rows(
+    entry: tl.tensor, gradient: tl.tensor, factor: tl.tensor, first: tl.tensor,
     sketch: tl.tensor, counters: tl.tensor, ROWS: tl.constexpr, COLUMNS: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
     rows, columns, rank = _shape(entry)
     gradient, columns = _with_hints(gradient, columns, ALIGNED)
-    carry = _matrix(entry, CARRY)
-    late = _matrix(entry, LATE)
-    if_skipped = _matrix(entry, IF_SKIPPED)
     basis = _aligned(tl.load(entry + BASIS).to(tl.pointer_type(tl.float32)))
-    is_scaled = tl.load(entry + IF_SKIPPED) != 0
-    is_repeated = tl.load(entry + IS_REPEATED) != 0
     row = first + tl.arange(0, ROWS)
-
-    if is_repeated & (is_cumulative != 0):
-        rate = tl.load(tl.load(entry + RATE).to(tl.pointer_type(tl.float32)))
-        _return_share(
-            carry, late, if_skipped, is_scaled, tl.div_rn(rate, 1 - rate), first, rows, columns, ROWS, COLUMNS
-        )
 
     GROUP: tl.constexpr = 4 if ALIGNED else 1  # the columns of a thread
     sums0 = tl.zeros((ROWS, COLUMNS // GROUP), tl.float32)
@@ -84,27 +73,23 @@ def _add_rows(
     nonzeros = tl.zeros((ROWS, COLUMNS // GROUP), tl.int32)
     for start in range(0, columns, COLUMNS):
         column = start + tl.arange(0, COLUMNS)[None, :]
-        element = row[:, None] * columns + column
-        mask = (row[:, None] < rows) & (column < columns)
-        values = _load(gradient + element, mask)
-        held = tl.load(carry + element, mask, 0.0)
+        values = _load(gradient + (row[:, None] * columns + column), (row[:, None] < rows) & (column < columns))
         basis0, basis1, basis2, basis3 = _load_factor(basis, column, columns, RANK)
-        tl.store(if_skipped + element, held, _only_if(is_scaled & ~is_repeated, mask))
-        total = tl.fma(values, factor, _widened(held))
-        _store(carry + element, total, mask)
-        sums0 += _sum_groups(total * basis0, GROUP)
-        sums1 += _sum_groups(total * basis1, GROUP)
-        sums2 += _sum_groups(total * basis2, GROUP)
-        sums3 += _sum_groups(total * basis3, GROUP)
+        sums0 += _sum_groups(values * basis0, GROUP)
+        sums1 += _sum_groups(values * basis1, GROUP)
+        sums2 += _sum_groups(values * basis2, GROUP)
+        sums3 += _sum_groups(values * basis3, GROUP)
         nonzeros += _sum_groups((values != 0).to(tl.int32), GROUP)
-    _store(sketch + row, tl.sum(sums0, 1), row < rows)
-    _store(sketch + rows + row, tl.sum(sums1, 1), _only_if(rank > 1, row < rows))
-    _store(sketch + 2 * rows + row, tl.sum(sums2, 1), _only_if(rank > 2, row < rows))
-    _store(sketch + 3 * rows + row, tl.sum(sums3, 1), _only_if(rank > 3, row < rows))
+    _store(sketch + row, tl.sum(sums0, 1) * factor, row < rows)
+    _store(sketch + rows + row, tl.sum(sums1, 1) * factor, _only_if(rank > 1, row < rows))
+    _store(sketch + 2 * rows + row, tl.sum(sums2, 1) * factor, _only_if(rank > 2, row < rows))
+    _store(sketch + 3 * rows + row, tl.sum(sums3, 1) * factor, _only_if(rank > 3, row < rows))
 
     by_row = tl.sum(nonzeros, 1)
+    weights = (((row.to(tl.int64) * HASH_FACTOR) ^ (row >> 3)) & HASH_MASK) | 1
     tl.atomic_add(counters + NONZEROS, tl.sum(by_row), sem="relaxed")
     tl.atomic_add(counters + USED_ROWS, tl.sum((by_row > 0).to(tl.int32)), sem="relaxed")
+    tl.atomic_add(counters + HASH, (tl.sum(by_row * weights) & HASH_MASK).to(tl.int32), sem="relaxed")
     most = tl.max(by_row)
     if most == columns:  # One full row shows that all columns are used.
         tl.store(counters + FULL_ROWS, 1)
@@ -118,32 +103,11 @@ def _add_rows(
 
 
 @triton.jit
-def _return_share(
-    carry: tl.tensor, late: tl.tensor, if_skipped: tl.tensor, is_scaled: tl.tensor, rate: tl.tensor,
-    first: tl.tensor, rows: tl.tensor, columns: tl.tensor, ROWS: tl.constexpr, COLUMNS: tl.constexpr,
-) -> None:  # fmt: skip
-    """Move the share of an earlier backward pass from the carry back to `late`."""
-    stop = tl.minimum(first + ROWS, rows) * columns
-    for start in range(0, stop - first * columns, 2 * COLUMNS):
-        element = first * columns + start + tl.arange(0, 2 * COLUMNS)
-        mask = element < stop
-        kept = _load(late + element, mask)
-        held = _load(carry + element, mask)
-        saved = _load(if_skipped + element, _only_if(is_scaled, mask))
-        share = _share_of(kept, rate)
-        _store(late + element, kept + share, mask)
-        _store(carry + element, held - share, mask)
-        _store(if_skipped + element, saved - share, _only_if(is_scaled, mask))
-    tl.debug_barrier()  # Other threads read the carry next.
-
-
-@triton.jit
-def _write_flags(
-    flags: tl.tensor, counters: tl.tensor, columns: tl.tensor, is_stale: tl.tensor, BLOCK: tl.constexpr
-) -> None:
-    """Compare the nonzeros with the elements outside the rows and columns that are all zero, and reset the counters."""
-    nonzeros = tl.atomic_xchg(counters + NONZEROS, 0, sem="relaxed").to(tl.float32)
-    used_rows = tl.atomic_xchg(counters + USED_ROWS, 0, sem="relaxed")
+def _write_counts(counts: tl.tensor, counters: tl.tensor, columns: tl.tensor, BLOCK: tl.constexpr) -> None:
+    """Write a matrix's counts, and reset its counters."""
+    tl.store(counts, tl.atomic_xchg(counters + NONZEROS, 0, sem="relaxed"))
+    tl.store(counts + 1, tl.atomic_xchg(counters + USED_ROWS, 0, sem="relaxed"))
+    tl.store(counts + 3, tl.atomic_xchg(counters + HASH, 0, sem="relaxed") & HASH_MASK)
     has_full_row = tl.atomic_xchg(counters + FULL_ROWS, 0, sem="relaxed") != 0
     marks = tl.zeros((BLOCK,), tl.int32)
     for start in range(0, columns, BLOCK):
@@ -151,15 +115,11 @@ def _write_flags(
         marks += tl.load(
             counters + BY_COLUMN + column, _only_if(~has_full_row, column < columns), 0, cache_modifier=".cg"
         )
-    elements = (used_rows * tl.where(has_full_row, columns, tl.sum(marks))).to(tl.float32)
+    tl.store(counts + 2, tl.where(has_full_row, columns, tl.sum(marks)))
     tl.debug_barrier()
     for start in range(0, columns, BLOCK):
         column = start + tl.arange(0, BLOCK)
         tl.store(counters + BY_COLUMN + column, 0, column < columns)
-
-    flag = tl.arange(0, 4)
-    least = tl.where(flag == IS_USED, 0.0, tl.where(flag == IS_FULL, FULL_SHARE, DENSE_SHARE))
-    _store(flags + flag, tl.where(flag == IS_STALE, is_stale, nonzeros > least * elements).to(tl.float32), None)
 
 
 @triton.jit
@@ -180,7 +140,6 @@ def left_factor(table: tl.tensor, sketches: tl.tensor, factors: tl.tensor, BLOCK
     rows, _columns, rank = _shape(entry)
     sketch = sketches + tl.load(entry + SKETCH)
     grams, _, left = _factors_of(entry, factors)
-    is_full = _flag(entry, sketches, IS_FULL).to(tl.float32)
     k = tl.arange(0, RANK)[:, None]
 
     magnitudes = tl.zeros((RANK, BLOCK), tl.int32)
@@ -195,7 +154,7 @@ def left_factor(table: tl.tensor, sketches: tl.tensor, factors: tl.tensor, BLOCK
     for start in range(0, rows, BLOCK):
         row = start + tl.arange(0, BLOCK)[None, :]
         values = _load(sketch + k * rows + row, (k < rank) & (row < rows))
-        values = _rounded((values.to(tl.float64) / divisor).to(tl.float32)) * is_full
+        values = _rounded((values.to(tl.float64) / divisor).to(tl.float32))
         shift = _grid_shift(tl.max(_magnitude(values), 0, keep_dims=True))
         values = (values + shift) - shift
         tl.store(left + k * rows + row, values, row < rows)
@@ -206,12 +165,13 @@ def left_factor(table: tl.tensor, sketches: tl.tensor, factors: tl.tensor, BLOCK
     tl.store(grams + RANK * RANK + _square(), tl.sum(whitening[:, :, None] * whitening[:, None, :], 0))
 
 
-@triton.jit(do_not_specialize=["count"])
+@triton.jit(do_not_specialize=["count"], do_not_specialize_on_alignment=["like", "loss_scale"])
 def project(
-    table: tl.tensor, count: tl.tensor, rights: tl.tensor, factors: tl.tensor, partials: tl.tensor,
-    counters: tl.tensor, ROWS: tl.constexpr, BANDS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr,
+    table: tl.tensor, count: tl.tensor, like: tl.tensor, loss_scale: tl.tensor,
+    rights: tl.tensor, factors: tl.tensor, partials: tl.tensor, counters: tl.tensor,
+    ROWS: tl.constexpr, BANDS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Multiply a tile of a carry by L per program. The last program of the tile's columns writes their part of R."""
+    """Multiply a tile of a gradient by L per program. The last one of the tile's columns writes their part of R."""
     index, program = _find(_starts(table, count, PROJECT_STARTS), count, tl.program_id(0))
     entry = table + FIELDS * index
     rows, columns, rank = _shape(entry)
@@ -226,10 +186,11 @@ def project(
     stop = tl.minimum(first_row + height, rows)
 
     partial = partials + band * RANK * columns
-    if columns % 4 == 0:
-        _project_tile(entry, left, partial, first_row, stop, stripe * COLUMNS, rows, columns, COLUMNS, STEP, True)
+    gradient = tl.load(entry + GRADIENT).to(like.dtype)
+    if _is_aligned(gradient, columns):
+        _project_tile(gradient, left, partial, first_row, stop, stripe * COLUMNS, rows, columns, COLUMNS, STEP, True)
     else:
-        _project_tile(entry, left, partial, first_row, stop, stripe * COLUMNS, rows, columns, COLUMNS, 8, False)
+        _project_tile(gradient, left, partial, first_row, stop, stripe * COLUMNS, rows, columns, COLUMNS, 8, False)
 
     if _is_last(counters + BY_COLUMN + stripe, bands):
         k = tl.arange(0, RANK)[:, None]
@@ -239,26 +200,24 @@ def project(
             for step in tl.static_range(8):
                 pointers = partials + ((first + step) * RANK + k) * columns + column
                 total += tl.load(pointers, _only_if(first + step < bands, column < columns), 0.0, cache_modifier=".cg")
-        right = _rounded(_transform(tl.load(grams + RANK * RANK + _square()), total))
+        right = _rounded(_transform(tl.load(grams + RANK * RANK + _square()), total) / tl.load(loss_scale))
         tl.store(own_right + k * columns + column, right, column < columns)
         _store(rights + tl.load(entry + RIGHT) + k * columns + column, right, (k < rank) & (column < columns))
 
 
 @triton.jit
 def _project_tile(
-    entry: tl.tensor, left: tl.tensor, partial: tl.tensor, first_row: tl.tensor, stop: tl.tensor,
+    gradient: tl.tensor, left: tl.tensor, partial: tl.tensor, first_row: tl.tensor, stop: tl.tensor,
     first_column: tl.tensor, rows: tl.tensor, columns: tl.tensor,
     COLUMNS: tl.constexpr, STEP: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
-    carry = _matrix(entry, CARRY)
-    if ALIGNED:
-        columns = _aligned_length(columns)
+    gradient, columns = _with_hints(gradient, columns, ALIGNED)
     column = first_column + tl.arange(0, COLUMNS)[None, :]
     sums0 = tl.zeros((4, COLUMNS), tl.float32)
     sums1, sums2, sums3 = sums0, sums0, sums0
     for start in range(0, stop - first_row, STEP):
         row = first_row + start + tl.arange(0, STEP)[:, None]
-        values = _load(carry + (row * columns + column), (row < stop) & (column < columns))
+        values = _load(gradient + (row * columns + column), (row < stop) & (column < columns))
         left0, left1, left2, left3 = _load_factor(left, row, rows, RANK)
         sums0 += _fold_rows(left0 * values)
         sums1 += _fold_rows(left1 * values)
@@ -279,13 +238,13 @@ def _fold_rows(values: tl.tensor) -> tl.tensor:
 # -- the third pass ------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["count", "is_cumulative"], do_not_specialize_on_alignment=["buffer", "loss_scale"])
+@triton.jit(do_not_specialize=["count"], do_not_specialize_on_alignment=["like", "loss_scale"])
 def deliver(
-    table: tl.tensor, count: tl.tensor, buffer: tl.tensor, loss_scale: tl.tensor, is_cumulative: tl.tensor,
-    sketches: tl.tensor, rights: tl.tensor, factors: tl.tensor, due_rate: tl.tensor,
+    table: tl.tensor, count: tl.tensor, like: tl.tensor, loss_scale: tl.tensor,
+    rights: tl.tensor, factors: tl.tensor, rate: tl.tensor,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr,
 ) -> None:  # fmt: skip
-    """Deliver a tile per program, except that the first `count` programs each update a matrix's basis and rate.
+    """Deliver a tile per program, except that the first `count` programs each update a matrix's basis.
 
     The results are bit-exact only if the kernel is compiled without implicit fused multiply-adds.
     """
@@ -296,28 +255,23 @@ def deliver(
     entry = table + FIELDS * index
     _, columns, _rank = _shape(entry)
     right = rights + tl.load(entry + RIGHT)
-    is_due = (is_cumulative != 0) | (tl.load(entry + IS_REPEATED) == 0)
-    rate = (_flag(entry, sketches, IS_USED) & is_due).to(tl.float32) * due_rate
 
     if program < 0:
-        tl.store(tl.load(entry + RATE).to(tl.pointer_type(tl.float32)), rate)
         _update_basis(entry, right, factors, COLUMNS)
     else:
-        gradient = buffer + tl.load(entry + OFFSET)
+        gradient = tl.load(entry + GRADIENT).to(like.dtype)
         scale = tl.load(loss_scale)
         row = program // tl.cdiv(columns, COLUMNS) * ROWS
         column = program % tl.cdiv(columns, COLUMNS) * COLUMNS
         if _is_aligned(gradient, columns):
-            _deliver_tile(
-                entry, gradient, sketches, right, factors, rate, scale, row, column, ROWS, COLUMNS, STEP, True
-            )
+            _deliver_tile(entry, gradient, right, factors, rate, scale, row, column, ROWS, COLUMNS, STEP, True)
         else:
-            _deliver_tile(entry, gradient, sketches, right, factors, rate, scale, row, column, ROWS, COLUMNS, 2, False)
+            _deliver_tile(entry, gradient, right, factors, rate, scale, row, column, ROWS, COLUMNS, 2, False)
 
 
 @triton.jit
 def _deliver_tile(
-    entry: tl.tensor, gradient: tl.tensor, sketches: tl.tensor, right: tl.tensor, factors: tl.tensor,
+    entry: tl.tensor, gradient: tl.tensor, right: tl.tensor, factors: tl.tensor,
     rate: tl.tensor, scale: tl.tensor, first_row: tl.tensor, first_column: tl.tensor,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
@@ -325,11 +279,8 @@ def _deliver_tile(
     gradient, columns = _with_hints(gradient, columns, ALIGNED)
     carry = _matrix(entry, CARRY)
     late = _matrix(entry, LATE)
-    if_skipped = _matrix(entry, IF_SKIPPED)
-    is_scaled = tl.load(entry + IF_SKIPPED) != 0
-    is_dense = _flag(entry, sketches, IS_DENSE)
-    is_stale = _flag(entry, sketches, IS_STALE)
     _, own_right, left = _factors_of(entry, factors)
+    factor = 1.0 / scale
 
     column = first_column + tl.arange(0, COLUMNS)[None, :]
     own0, own1, own2, own3 = _load_factor(own_right, column, columns, rank)
@@ -338,21 +289,19 @@ def _deliver_tile(
         row = first_row + start + tl.arange(0, STEP)[:, None]
         element = row * columns + column
         mask = (row < rows) & (column < columns)
+        values = _load(gradient + element, mask)
         held = _load(carry + element, mask)
         kept = _load(late + element, mask)
         left0, left1, left2, left3 = _load_factor(left, row, rows, RANK)
-        is_masked = _only_if(~is_dense, kept == 0)
 
         own = tl.fma(left3, own3, tl.fma(left2, own2, tl.fma(left1, own1, left0 * own0)))
-        _store(carry + element, _finite(held - tl.where(is_masked, 0.0, own)), mask)
+        _store(carry + element, held + tl.fma(values, factor, -own), mask)
 
-        kept = tl.where(is_stale, 0.0, kept)
         share = _share_of(kept, rate)
         _store(late + element, kept - share, mask)
         fresh = tl.fma(left3, right3, tl.fma(left2, right2, tl.fma(left1, right1, left0 * right0)))
-        _store(gradient + element, (tl.where(is_masked, 0.0, fresh) + share) * scale, mask)
-        if is_scaled:
-            _store(if_skipped + element, _load(if_skipped + element, mask) + share, mask)
+        tl.debug_barrier()  # The new gradient does not depend on the old one, so another thread may store it.
+        _store(gradient + element, (fresh + share) * scale, mask)
 
 
 @triton.jit
@@ -394,28 +343,23 @@ def move_slices(
 ) -> None:
     """Take a block of a slice from a carry per program, or add one to a late part. See `slice_table`."""
     index, program = _find(starts, count, tl.program_id(0))
-    entry = table + 4 * index
+    entry = table + 3 * index
     flat += tl.load(entry)
     length = tl.load(entry + 1).to(tl.int32)
     matrix = tl.load(entry + 2).to(flat.dtype)
-    if_skipped = tl.load(entry + 3).to(flat.dtype)
     element = program * BLOCK + tl.arange(0, BLOCK)
     if _is_aligned(flat, length) & _is_aligned(matrix, length):
         mask = element < _aligned_length(length)
-        _move_block(_aligned(flat), _aligned(matrix), _aligned(if_skipped), element, mask, is_taken)
+        _move_block(_aligned(flat), _aligned(matrix), element, mask, is_taken)
     else:
-        _move_block(flat, matrix, if_skipped, element, element < length, is_taken)
+        _move_block(flat, matrix, element, element < length, is_taken)
 
 
 @triton.jit
-def _move_block(
-    flat: tl.tensor, matrix: tl.tensor, if_skipped: tl.tensor, element: tl.tensor, mask: tl.tensor, is_taken: tl.tensor
-) -> None:
+def _move_block(flat: tl.tensor, matrix: tl.tensor, element: tl.tensor, mask: tl.tensor, is_taken: tl.tensor) -> None:
     values = tl.load(matrix + element, mask, 0.0)
     if is_taken != 0:
         tl.store(flat + element, values, mask)
-        if if_skipped.to(tl.int64) != 0:
-            _store(if_skipped + element, _load(if_skipped + element, mask) - _widened(values), mask)
         tl.debug_barrier()  # The zeros do not depend on the load, so another thread may store them.
         _store(matrix + element, tl.zeros(element.shape, tl.float32), mask)
     else:
@@ -466,12 +410,6 @@ def _factors_of(entry: tl.tensor, factors: tl.tensor) -> tuple[tl.tensor, tl.ten
     """Return pointers to a matrix's Gram matrices, its own R^T and its L^T."""
     grams = _aligned(factors + tl.load(entry + FACTORS))
     return grams, grams + GRAMS, grams + GRAMS + RANK * tl.load(entry + WIDTH)
-
-
-@triton.jit
-def _flag(entry: tl.tensor, sketches: tl.tensor, FLAG: tl.constexpr) -> tl.tensor:
-    rows, _, rank = _shape(entry)
-    return _widened(tl.load(sketches + tl.load(entry + SKETCH) + rank * rows + FLAG)) > 0
 
 
 @triton.jit

@@ -223,27 +223,15 @@ def _replica_bytes(job: Job, method: Method) -> tuple[float, float]:
 
 
 def _fresh_and_late(job: Job, link: Link, processor: Processor, method: Method) -> Step:
-    """Return a step of `sparse` on replicas. Its slices leave after the last bucket, and the next first one waits."""
+    """Return a step of `sparse` on replicas. Its factors follow the backward pass, and its slices fill the rest."""
     fresh, late = _replica_bytes(job, method)
     latency = link.latency if processor.is_gpu else 2 * link.latency  # gloo waits for the receiver's notice.
     transfers = 2 if job.hosts == 2 else 4  # of both factors
-    factors = fresh / link.backend_rate(job)
-    is_fsdp = method.is_sharded and not job.uses_zero
-    if bytes_in_flight(2 * link.latency, job.gpus_per_host) and not (is_fsdp and job.offload):
-        # A long link combines all buckets' factors after the backward pass. FSDP's ranks vote on that.
-        factors += (transfers + is_fsdp) * latency
-        seconds = job.step + factors
-    else:
-        buckets = memory.LAYERS if method.is_sharded else max(1.0, job.gradient_bytes / BUCKET)
-        factors += buckets * transfers * latency
-        seconds = job.step + factors if job.uses_zero else _during_backward(job, factors, buckets)
-
+    if method.is_sharded and not job.uses_zero:  # FSDP's ranks vote on combining their units, unless they offload.
+        transfers = transfers * memory.LAYERS if job.offload else transfers + 1
+    factors = fresh / link.backend_rate(job) + transfers * latency
     slices = late / link.gloo_rate(job, job.hosts - 1) + 2 * link.latency  # through host memory and gloo
-    if job.uses_zero or not (processor.is_gpu or is_fsdp):  # ZeRO waits after the backward pass, and gloo on a thread.
-        seconds = max(seconds, slices + factors)
-    else:
-        last_backward = (1 - FORWARD) * job.step / job.accumulation
-        seconds += max(0.0, slices - (job.step - last_backward))
+    seconds = max(job.step, slices) + factors
 
     # Under DDP, each GPU of a host has a whole carry.
     copies = LOW_RANK_COPIES_GPU if processor.is_gpu else LOW_RANK_COPIES_CPU

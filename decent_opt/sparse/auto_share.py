@@ -66,9 +66,7 @@ class AutoShare:
         self._rms = 0.0
         self._ranks = 1.0  # that `levels` reach
         self._rate = math.inf
-        self._times: tuple[float, float] | None = (
-            None  # of a step's compute, and of a whole gradient on the slices' path
-        )
+        self._times: tuple[float, float] | None = None  # the result of `_measure_times`
         self._whole_seconds: float | None = None  # of a whole gradient on its own path, if that is another one
         self._rate_step = FIRST_STEP
         self._link_step = FIRST_STEP

@@ -1,29 +1,23 @@
 """`sparse` for replicas: a low-rank part of each gradient now, and the rest later in slices.
 
-For each matrix, with a period p and a spread k:
+The buckets of a backward pass wait until it ends. Then, for each matrix G, with a period p and a spread k:
 
-    1. carry += gradient
-    2. the ranks average the factors L and R of their carries, and carry -= L (own R)^T            `low_rank.py`
-    3. gradient = L R^T + a late;  late -= a late,  with a = 2 / (k + 1)
-    4. after the backward pass, one of p slices of the carry is quantized, sent and zeroed         `late_transfers.py`
-    5. a step later, or two on more than two hosts, late += the mean of those slices
+    1. the ranks average the sketch G V, and look whether the step is ordinary                     `look.py`
+    2. if not, or if G is masked, they average it whole, and leave what is delayed alone
+    3. otherwise they average the factor R, and carry += G - L (own R)^T                           `low_rank.py`
+    4. gradient = L R^T + a late;  late -= a late,  with a = 2 / (k + 1)
+    5. one of p slices of the carry is quantized, sent and zeroed                                  `late_transfers.py`
+    6. a step later, or two on more than two hosts, late += the mean of those slices
 
-A step waits only for 2, with which vectors and thin matrices travel whole. It keeps the directions of high curvature
-fresh, in which a delay would make training oscillate. Step 3 keeps a slice's burst from inflating Adam's second moment.
-It has the mean delay and the variance of k equal shares, but needs one buffer whatever p and k were before.
+Nothing is stored before the look, so there is nothing to undo. A step waits only for 1 and 3, and vectors and thin
+matrices travel whole with 1. The factors keep the directions of high curvature fresh, in which a delay would make
+training oscillate. Step 4 keeps a slice's burst from inflating Adam's second moment. It has the mean delay and the
+variance of k equal shares, but needs one buffer whatever p and k were before.
 
-The mean of the carries, the slices in flight and `late` always add up to what no step has got yet, without the loss
-scale. The carry is a rank's own. `late` is bit-identical on all ranks, so what one rank knows about a matrix reaches it
-only as a flag that travels with L, and that stays on the device:
+The mean of the carries, the slices in flight and `late` add up to what no step has got yet, without the loss scale. The
+carry is a rank's own, and `late` is bit-identical on all ranks. With p = 1, an ordinary step gets all that is delayed.
 
-    used     if no rank has a gradient, DDP ignores the result, so nothing is delivered
-    full     otherwise so much of the gradient is zero that it must be masked, and it gets only slices
-    dense    otherwise its zeros may be a mask's or a ReLU's, and L R^T fills only those where a slice has had a nonzero
-    stale    a rank has discarded gradients that `late` may include, so all ranks zero it
-
-With p = 1, a step gets all that is delayed. Once no rank holds anything of a matrix, its state is released.
-
-`passes_reference.py` has the arithmetic of all five steps, and `passes.py` chooses the kernels that replace it.
+`passes_reference.py` has the arithmetic, and `passes.py` chooses the kernels that replace it.
 """
 
 from __future__ import annotations
@@ -40,23 +34,39 @@ import torch
 from torch import Tensor
 
 from decent_opt.collectives.meter import Meter
-from decent_opt.collectives.transfers import Steps, together
+from decent_opt.collectives.transfers import MAX_COPIED_BYTES, Steps, TransferQueue, together
 from decent_opt.collectives.turns import Turn
-from decent_opt.communication import Transport
+from decent_opt.communication import DistributedTransport, Transport
 from decent_opt.communication.host_copy import HostCopy
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.compression.tiles import Matrix
-from decent_opt.config.shares import MAX_RANK
-from decent_opt.native.passes_table import Bucket, Entry, Slice
-from decent_opt.sparse import low_rank
+from decent_opt.config.shares import MAX_RANK, most_slices, spread_for
+from decent_opt.errors import ConfigError
+from decent_opt.native.passes_table import Entry, Group, Slice
+from decent_opt.sparse import look, low_rank
 from decent_opt.sparse.late_transfers import LateTransfers
 from decent_opt.sparse.passes import Passes, passes_for
-from decent_opt.sparse.passes_reference import take_share_
+from decent_opt.sparse.regularity import SHORTEST_SERIES, Regularity
 
 MAX_ELEMENTS = 2**25  # A larger matrix is cut into bands of rows, which bounds float32 copies and the kernels' indices.
 
-Reduce = Callable[[Tensor, Sequence[Matrix], bool], Steps]
-"""Replaces matrices of a flat buffer with their means, bit-identical on all ranks. The flag turns quantization off."""
+Reduce = Callable[[Tensor, Sequence[Matrix], int | None], Steps]
+"""Replaces matrices of a flat buffer with their means at so many bits, or exactly. All ranks get the same bits."""
+
+
+class Replicas(NamedTuple):
+    """What an all-reduce offers.
+
+    Attributes:
+        transport: The connection between its workers.
+        ranks: The number of ranks whose gradients it averages.
+    """
+
+    reduce: Reduce
+    queue: TransferQueue
+    transport: Transport
+    ranks: int
+    meter: Meter
 
 
 class Schedule(NamedTuple):
@@ -64,255 +74,304 @@ class Schedule(NamedTuple):
 
     Attributes:
         period: With 1, gradients are whole, and get all that is delayed.
-        spread: At least 2.
+        bits, whole_bits: Those of slices and of whole gradients. None turns quantization off.
         max_rank: The highest rank of any matrix's factors, from 1 to 4. It may change between steps.
+        is_preset: Whether the period must start small again in a new run.
     """
 
     step: int
     period: int
-    spread: int
-    loss_scale: Tensor | float
+    bits: int | None
+    whole_bits: int | None
+    loss_scale: Tensor | float = 1.0
     max_rank: int = MAX_RANK
+    is_sharded: bool = False
+    is_preset: bool = False
 
-    @property
-    def is_scaled(self) -> bool:
-        """Whether the script uses a loss scale."""
-        return isinstance(self.loss_scale, Tensor) or self.loss_scale != 1
+
+class _Waiting(NamedTuple):
+    """A gradient that may be sliced, and its bands by their keys."""
+
+    gradient: Tensor
+    bands: dict[Hashable, Tensor]
 
 
 @dataclass(eq=False)
 class _Delayed:
-    """The state of one matrix.
+    """What is delayed of one band."""
 
-    Attributes:
-        own: The carry, or None if it is zero.
-        if_skipped: The carry that undoes the latest step. Only a loss scaler skips often enough to pay for it.
-        rate: The a of the latest step that had slices, on the device.
-        step: The latest step that has exchanged the matrix.
-        stale_steps: For how many more steps `late` may get slices that this rank has discarded.
-    """
-
-    rank: int
+    carry: Tensor
     late: Tensor
-    basis: Tensor
-    rate: Tensor
-    own: Tensor | None = None
-    if_skipped: Tensor | None = None
-    step: int = 0
     turn: int = 0
-    stale_steps: int = 0
-
-    @property
-    def carry(self) -> Tensor:
-        if self.own is None:
-            self.own = torch.zeros_like(self.late)
-        return self.own
-
-    def begin_step(self, schedule: Schedule) -> None:
-        """Count a step. The caller then copies the carry to `if_skipped`, if there is one."""
-        if not schedule.is_scaled:
-            self.if_skipped = None
-        elif self.if_skipped is None:
-            self.if_skipped = torch.empty_like(self.late)
-        self.step = schedule.step
-        self.stale_steps = max(0, self.stale_steps - 1)
 
 
 class FreshAndLate:
-    """The delayed gradients of one all-reduce. All ranks make the same calls, except for `discard`."""
+    """The delayed gradients of one all-reduce. All ranks make the same calls.
 
-    def __init__(self, reduce: Reduce, transport: Transport, meter: Meter) -> None:
-        self.transfers = LateTransfers(transport, meter)
-        self._reduce = reduce
-        self._meter = meter
-        self._lag = 1 if transport.size == 2 else 2  # the steps until a slice arrives
-        self._states: dict[Hashable, _Delayed] = {}
-        self._unfinished: set[_Delayed] = set()  # between steps 1 and 3
-        self._due: list[_Delayed] = []
-        self._caught_up: list[tuple[list[Hashable], HostCopy]] = []  # in this step, with which were held before it
-        self._schedule = Schedule(0, 1, 2, 1.0)  # of the latest bucket
-        self._is_exact = False
-        self._passes: dict[torch.device, Passes] = {}  # of the latest bucket on each device
+    Args:
+        explain: Receives the name of a reason why gradients are whole.
+    """
+
+    def __init__(self, replicas: Replicas, regularity: Regularity, explain: Callable[[str], None]) -> None:
+        self.transfers = LateTransfers(replicas.transport, replicas.meter)
+        self._replicas = replicas
+        self._regularity = regularity
+        self._explain = explain
+        self._norms = look.UsualNorms()
+        self._bases: dict[Hashable, Tensor] = {}
+        self._delayed: dict[Hashable, _Delayed] = {}
+        self._first_step = 0  # of the run, if it has restarted
+        self._counted = regularity.restarts, regularity.discards  # at the latest look
+        # The current exchange.
+        self._exchange = -1
+        self._schedule = Schedule(0, 1, None, None)
+        self._keys: set[Hashable] = set()
+        self._has_received = False
+        self._thin_excess = 0  # the elements of matrices that are too thin to slice, minus those of the others
+        self._due: dict[torch.device, list[_Delayed]] = defaultdict(list)
+        # The buckets that wait for `finish`.
+        self._waiting: list[_Waiting] = []
+        self._whole: list[tuple[Tensor, Matrix]] = []
+        self._callbacks: list[Callable[[], object]] = []
+        self._copied_bytes = 0
+        self._passes: dict[torch.device, Passes] = {}
         self._launched: dict[torch.device, SideWork] = {}
 
-    def average(
-        self,
-        buffer: Tensor,
-        matrices: Sequence[tuple[Hashable | None, Matrix]],
-        schedule: Schedule,
-        is_exact: bool,
-    ) -> Steps | None:
-        """Return the reduction of a bucket, or None if it is that of the plain quantized all-reduce.
+    @property
+    def is_busy(self) -> bool:
+        """Whether a bucket waits for `finish`."""
+        return bool(self._waiting)
+
+    def add(self, buffer: Tensor, matrices: Sequence[tuple[Hashable | None, Matrix]], schedule: Schedule) -> bool:
+        """Let a bucket wait for `finish`, or return False if the caller must average it whole.
 
         Args:
             matrices: Each with the key that identifies it across steps, or with None if it must not be delayed.
         """
-        self.transfers.wait()
-        if schedule.period == 1:
-            self._on_own_streams(self.transfers.finish)
-        elif schedule.step != self._schedule.step:
-            self._on_own_streams(self.transfers.receive)
-        self._wait_for_own_streams()  # A model's buckets may be on several streams.
-        if schedule.period > 1:
-            self._caught_up.clear()
-        elif schedule.step != self._schedule.step:
-            self._release_empty()
+        if self._exchange != self._regularity.exchange:
+            self._exchange = self._regularity.exchange
+            self._keys.clear()
+            self._has_received = False
+            self._thin_excess = 0
         self._schedule = schedule
-        self._is_exact = is_exact
-        whole: list[Matrix] = []
-        delayed: dict[Hashable, Matrix] = {}
+        if schedule.period == 1 and not self._delayed:
+            return False
+        waiting = []
+        whole = []
         for key, matrix in matrices:
-            if key is None or not (bands := _bands(matrix)):
-                whole.append(matrix)
-                continue
-            delayed |= {(key, index, *band[1:], buffer.device): band for index, band in enumerate(bands)}
+            bands = _bands(matrix) if key is not None else ()
+            self._thin_excess += -matrix.numel if bands else matrix.numel * (key is not None and matrix.quantized)
+            keyed = {(key, index, *band[1:], buffer.device): _view(buffer, band) for index, band in enumerate(bands)}
+            # A layer that runs twice may be reduced twice in one pass.
+            if keyed and self._keys.isdisjoint(keyed):
+                self._keys.update(keyed)
+                waiting.append(_Waiting(_view(buffer, matrix), keyed))
+            elif matrix.numel:
+                whole.append((buffer.narrow(0, matrix.offset, matrix.numel), matrix))
+        if not waiting:
+            return False
+        if self._waiting and self._waiting[0].gradient.device != buffer.device:
+            self.finish()
+        self._waiting += waiting
+        self._whole += whole
+        return True
 
-        if schedule.period == 1:
-            held = {key: band for key, band in delayed.items() if key in self._states}
-            plain = [matrix for _, matrix in matrices]
-            return self._catch_up(buffer, plain, held, schedule) if held else None
-        if not delayed:
-            return None
-        return together([self._average_whole(buffer, whole), self._average_fresh(buffer, delayed, schedule)])
+    def then(self, callback: Callable[[], object], copied_bytes: int) -> None:
+        """Call a function when the bucket that was just added is complete. Its copy takes so many bytes until then."""
+        self._callbacks.append(callback)
+        self._copied_bytes += copied_bytes
+        if self._copied_bytes >= MAX_COPIED_BYTES:
+            self.finish()
+
+    def finish(self) -> None:
+        """Run steps 1 to 4 for the buckets that wait. This waits for a GPU."""
+        waiting, whole, callbacks = self._waiting, self._whole, self._callbacks
+        self._waiting, self._whole, self._callbacks = [], [], []
+        self._copied_bytes = 0
+        if not waiting:
+            return
+        device = waiting[0].gradient.device
+        if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+            raise ConfigError("The backward pass must stay outside CUDA graphs with sparse, got a capture.")
+        self._receive_slices()
+        for dtype in dict.fromkeys(one.gradient.dtype for one in waiting):
+            self._average([one for one in waiting if one.gradient.dtype == dtype], whole)
+            whole = []
+        for callback in callbacks:
+            callback()
 
     def send_slices(self) -> None:
-        """Run step 4. Call it after each backward pass, so that no factor has to queue behind a slice."""
-        by_device = defaultdict(list)
-        for state in self._due:
-            by_device[state.late.device].append(state)
-        self._due = []
+        """Run step 5. Call it at the end of an exchange, so that no factor has to queue behind a slice."""
+        if self._thin_excess > 0:
+            self._explain("thin")
+        due, self._due = self._due, defaultdict(list)
 
         def send() -> None:
-            for states in by_device.values():
-                self.transfers.add(self._average_slices(states, self._schedule.period))
+            for states in due.values():
+                self.transfers.add(self._average_slices(states, self._period))
             self.transfers.send()
 
         self._on_own_streams(send)
-        self._wait_for_own_streams()
 
-    def discard(self, is_skipped: bool) -> None:
-        """Take back the latest step if all of it was skipped. Otherwise forget all sums, which mix it with others."""
-        for state in self._states.values():
-            if not (is_skipped and self._schedule.is_scaled):
-                state.own = None
-                state.stale_steps = self._lag
-            elif state.if_skipped is not None and state.step == self._schedule.step:
-                state.own = state.if_skipped
-            state.if_skipped = None
+    def free_link(self) -> None:
+        """Wait for the slices in flight, unless the transport can carry other messages beside them."""
+        if not isinstance(self._replicas.transport, DistributedTransport):
+            self.transfers.wait()
 
     def clear(self) -> None:
-        """Forget everything, and release the memory."""
+        """Forget what is delayed, and release its memory."""
         self.transfers.clear()
-        self._states.clear()
-        self._unfinished.clear()
+        self._delayed.clear()
         self._due.clear()
-        self._caught_up.clear()
 
     # -- the algorithm -------------------------------------------------------------------------------------------
 
-    def _average_fresh(self, buffer: Tensor, delayed: dict[Hashable, Matrix], schedule: Schedule) -> Steps:
-        passes = self._passes[buffer.device] = passes_for(buffer.device, buffer.dtype)
-        states = [self._state_of(key, matrix, buffer.device) for key, matrix in delayed.items()]
-        while not self._unfinished.isdisjoint(states):  # A layer that runs twice in a pass may still be queued.
-            yield [], []
-        due = [state for state in states if state.step != schedule.step]
-        entries = [_enter(state, matrix, schedule) for state, matrix in zip(states, delayed.values(), strict=True)]
-        bucket = Bucket(buffer, entries, 2 / (schedule.spread + 1), schedule.loss_scale, False)
-        self._unfinished.update(states)
-        try:
-            # 1.
-            with self._computing(buffer.device):
-                passes.add_and_sketch_(bucket)
-            # 2.
-            yield from self._mean(bucket.sketches)
-            with self._computing(buffer.device):
-                passes.project_(bucket)
-            yield from self._mean(bucket.rights)
-            # 3.
-            with self._computing(buffer.device):
-                passes.deliver_(bucket)
-        finally:  # A script may continue after it has run out of memory.
-            self._unfinished.difference_update(states)
-        self._due += due
+    def _average(self, waiting: list[_Waiting], whole: list[tuple[Tensor, Matrix]]) -> None:
+        schedule = self._schedule
+        bands = {key: band for one in waiting for key, band in one.bands.items()}
+        keys = list(bands)
+        device = waiting[0].gradient.device
+        passes = self._passes[device] = passes_for(device, waiting[0].gradient.dtype)
+
+        # 1.
+        group = Group([self._entry(key, band) for key, band in bands.items()], schedule.loss_scale)
+        with self._computing(device):
+            passes.sketch_(group)
+            table = look.own_table(group, self._own_flags())
+        self._run(device, self._mean(group.sketches), self._mean(table), *self._average_packed(whole))
+        flags, seen = look.read(HostCopy(table).read(), self._replicas.ranks)
+        is_ordinary = self._judge(flags, keys, seen)
+        seen_of = dict(zip(keys, seen, strict=True))
+
+        # 2.
+        sliced: set[Hashable] = set()
+        for one in waiting:
+            used = [key for key in one.bands if seen_of[key].is_used]
+            is_masked = any(seen_of[key].is_masked for key in used)
+            may_delay = is_ordinary and not is_masked and all(key in self._norms for key in used)
+            if may_delay and self._period > 1:
+                sliced.update(used)
+            elif used:
+                self._enqueue_whole(one, used if may_delay else [])
+            if is_ordinary and is_masked:
+                self._explain("mask")
+        self._norms.update(keys, seen)
+        self._replicas.queue.finish()
+        if not sliced:
+            return
+
+        # 3.
+        pairs = enumerate(zip(keys, group.entries, strict=True))
+        group = group.narrowed({index: self._with_state(key, entry) for index, (key, entry) in pairs if key in sliced})
+        with self._computing(device):
+            passes.project_(group)
+        self._run(device, self._mean(group.rights))
+        # 4.
+        with self._computing(device):
+            passes.deliver_(group, 2 / (spread_for(self._period, schedule.is_sharded) + 1))
+        self._due[device] += (self._delayed[key] for key in keys if key in sliced)
+        self._regularity.has_sliced = True
+
+    def _judge(self, flags: look.Flags, keys: list[Hashable], seen: list[look.Seen]) -> bool:
+        """Drop what the script has made obsolete, and return whether the step is ordinary."""
+        if flags.has_restarted:
+            self._first_step = self._schedule.step
+            self._norms.clear()
+            self._explain("restart")
+        if flags.has_restarted or not flags.has_applied_all:
+            self.clear()
+        is_outlier = self._norms.is_outlier(keys, seen)
+        self._regularity.has_outlier |= is_outlier
+        if is_outlier:
+            self._explain("outlier")
+        elif flags.is_irregular and self._schedule.step > self._first_step + SHORTEST_SERIES:
+            self._explain("irregular")
+        return not (is_outlier or flags.is_irregular)
+
+    def _enqueue_whole(self, waiting: _Waiting, catching_up: list[Hashable]) -> None:
+        """Queue the mean of a whole gradient. The bands with these keys also get all that is delayed of them."""
+        scale = self._schedule.loss_scale
+        held = [(waiting.bands[key], self._delayed.pop(key)) for key in catching_up if key in self._delayed]
+        if held:
+            self._on_own_streams(self.transfers.finish)
+
+        def steps() -> Steps:
+            for band, state in held:
+                band += state.carry.float().mul_(scale)
+            yield from self._replicas.reduce(gradient.view(-1), [Matrix(0, *gradient.shape)], bits)
+            for band, state in held:
+                band += state.late.float().mul_(scale)
+
+        gradient = waiting.gradient
+        bits = self._schedule.whole_bits
+        self._replicas.queue.add(steps(), gradient.numel() * (bits or 8 * gradient.itemsize) // 8, gradient.device)
+        self._replicas.queue.send_if_due()
 
     def _average_slices(self, states: list[_Delayed], period: int) -> Steps:
-        # 4.
-        slices = []
-        shapes = []
+        # 5.
+        shapes = [_slice_of(*state.late.shape, state.turn, period) for state in states]
+        spans = [(shape.offset, shape.offset + shape.numel) for shape in shapes]
         for state in states:
-            due = _slice_of(*state.late.shape, state.turn, period)
-            slices.append(Slice(due.offset, due.offset + due.numel, state.carry, state.if_skipped))
-            shapes.append(due)
             state.turn += 1
         flat = states[0].late.new_empty(sum(shape.numel for shape in shapes))
         passes = self._passes[flat.device]
-        passes.take_slices_(slices, flat)
-        slices = [Slice(one.start, one.stop, state.late) for one, state in zip(slices, states, strict=True)]
-        yield from self._reduce(flat, _packed(shapes), self._is_exact)
-        # 5.
-        passes.add_slices_(slices, flat)
+        passes.take_slices_([Slice(*span, state.carry) for span, state in zip(spans, states, strict=True)], flat)
+        yield from self._replicas.reduce(flat, _packed(shapes), self._schedule.bits)
+        # 6.
+        passes.add_slices_([Slice(*span, state.late) for span, state in zip(spans, states, strict=True)], flat)
 
-    def _catch_up(
-        self, buffer: Tensor, matrices: list[Matrix], delayed: dict[Hashable, Matrix], schedule: Schedule
-    ) -> Steps:
-        """Average whole gradients, together with all that is delayed."""
-        held = [(_view(buffer, matrix), self._states[key]) for key, matrix in delayed.items()]
-        used = torch.stack([gradient.any() for gradient, _ in held])
-        filled = torch.stack([state.carry.any() | state.late.any() for _, state in held])
-        flags = torch.stack([used, torch.zeros_like(used), filled], 1).bfloat16()
-        for (gradient, state), is_used, (_, is_stale, is_held) in zip(held, used, flags, strict=True):
-            if state.stale_steps:
-                is_stale.fill_(1)
-            if state.step == schedule.step:  # A skip would bring back what an earlier pass has delivered.
-                is_held.fill_(1)
-            if state.step != schedule.step or state.if_skipped is None:
-                state.begin_step(schedule)
-                if state.if_skipped is not None:
-                    state.if_skipped.copy_(state.carry)
-            state.stale_steps = 0
-            gradient += (state.carry.float() * schedule.loss_scale).mul_(is_used)
-            state.carry.masked_fill_(is_used, 0)
-        yield from together([self._reduce(buffer, matrices, self._is_exact), self._mean(flags.view(-1))])
-        for (gradient, state), (is_used, is_stale, _) in zip(held, flags > 0, strict=True):
-            share = take_share_(state.late, is_used.float(), is_stale)
-            if state.if_skipped is not None:
-                state.if_skipped += share
-            gradient += share.mul_(schedule.loss_scale)
-        self._caught_up.append((list(delayed), HostCopy(flags[:, 2] > 0)))
+    def _average_packed(self, whole: list[tuple[Tensor, Matrix]]) -> Iterator[Steps]:
+        """Yield the reductions of gradients that are never sliced, as one copy for each dtype."""
 
-    def _release_empty(self) -> None:
-        """Forget the matrices that were empty on all ranks before the previous step. It waits only for that step."""
-        while self._caught_up:
-            keys, are_held = self._caught_up.pop()
-            for key, is_held in zip(keys, are_held.read().tolist(), strict=True):
-                if not is_held:
-                    self._states.pop(key, None)
+        def steps(gradients: list[Tensor], matrices: list[Matrix]) -> Steps:
+            flat = torch.cat(gradients)
+            yield from self._replicas.reduce(flat, _packed(matrices), self._schedule.whole_bits)
+            torch._foreach_copy_(gradients, flat.split_with_sizes([matrix.numel for matrix in matrices]))
 
-    def _average_whole(self, buffer: Tensor, matrices: list[Matrix]) -> Steps:
-        """Average a copy if anything lies between the matrices, because the sum inside a host would overwrite it."""
-        if not (matrices := [matrix for matrix in matrices if matrix.numel]):
-            return
-        sizes = [matrix.numel for matrix in matrices]
-        if all(one.offset + one.numel == following.offset for one, following in pairwise(matrices)):
-            yield from self._reduce(buffer.narrow(0, matrices[0].offset, sum(sizes)), _packed(matrices), self._is_exact)
-            return
-        gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
-        flat = torch.cat(gradients)
-        yield from self._reduce(flat, _packed(matrices), self._is_exact)
-        torch._foreach_copy_(gradients, flat.split_with_sizes(sizes))
+        for dtype in dict.fromkeys(gradient.dtype for gradient, _ in whole):
+            pairs = [pair for pair in whole if pair[0].dtype == dtype]
+            yield steps([gradient for gradient, _ in pairs], [matrix for _, matrix in pairs])
 
     # -- helpers -------------------------------------------------------------------------------------------------
 
-    def _state_of(self, key: Hashable, matrix: Matrix, device: torch.device) -> _Delayed:
-        if (state := self._states.get(key)) is None:
-            late = torch.zeros(matrix.rows, matrix.columns, dtype=torch.bfloat16, device=device)
-            basis = low_rank.first_basis(matrix, device)
-            state = self._states[key] = _Delayed(low_rank.rank_of(matrix), late, basis, rate=basis.new_zeros(()))
-        return state
+    @property
+    def _period(self) -> int:
+        schedule = self._schedule
+        if not (schedule.is_preset and self._first_step):
+            return schedule.period
+        return min(schedule.period, most_slices(0.0, schedule.step - self._first_step, schedule.is_sharded))
+
+    def _own_flags(self) -> look.Flags:
+        regularity = self._regularity
+        restarts, discards = self._counted
+        self._counted = regularity.restarts, regularity.discards
+        return look.Flags(not regularity.is_regular, regularity.restarts > restarts, regularity.discards == discards)
+
+    def _entry(self, key: Hashable, band: Tensor) -> Entry:
+        matrix = Matrix(0, *band.shape)
+        if key not in self._bases:
+            self._bases[key] = low_rank.first_basis(matrix, band.device)
+        return Entry(band, min(low_rank.rank_of(matrix), self._schedule.max_rank), self._bases[key])
+
+    def _with_state(self, key: Hashable, entry: Entry) -> Entry:
+        if (state := self._delayed.get(key)) is None:
+            carry = torch.zeros_like(entry.gradient, dtype=torch.bfloat16)
+            state = self._delayed[key] = _Delayed(carry, torch.zeros_like(carry))
+        return entry._replace(carry=state.carry, late=state.late)
 
     def _mean(self, flat: Tensor) -> Steps:
-        """Return a reduction without quantization."""
-        return self._reduce(flat, [Matrix(0, 1, len(flat))], True)
+        return self._replicas.reduce(flat, [Matrix(0, 1, len(flat))], None)
+
+    def _run(self, device: torch.device, *reductions: Steps) -> None:
+        self._replicas.queue.add(together(reductions), 0, device)
+        self._replicas.queue.finish()
+
+    def _receive_slices(self) -> None:
+        if not self._has_received:
+            self._has_received = True
+            self._on_own_streams(self.transfers.receive)
+        for work in self._launched.values():  # A model's buckets may be on several streams.
+            work.wait()
 
     def _on_own_streams(self, work: Callable[[], None]) -> None:
         """Run work on slices. Their memory outlasts a call, and is safe to free only on its own stream."""
@@ -323,14 +382,12 @@ class FreshAndLate:
         for device in self._passes:
             work = partial(launch, device, work)
         work()
-
-    def _wait_for_own_streams(self) -> None:
-        for work in self._launched.values():
-            work.wait()
+        for launched in self._launched.values():
+            launched.wait()
 
     @contextmanager
     def _computing(self, device: torch.device) -> Iterator[None]:
-        with self._meter.encoding(), torch.autocast(device.type, enabled=False):  # A script may have left it on.
+        with self._replicas.meter.encoding(), torch.autocast(device.type, enabled=False):  # A script may leave it on.
             yield
 
 
@@ -338,16 +395,6 @@ class FreshAndLate:
 def factor_entries(matrices: tuple[Matrix, ...]) -> int:
     """Return the elements in the factors of a bucket, if `max_rank` does not limit them."""
     return sum(low_rank.rank_of(band) * (band.rows + band.columns) for matrix in matrices for band in _bands(matrix))
-
-
-def _enter(state: _Delayed, matrix: Matrix, schedule: Schedule) -> Entry:
-    """Begin the matrix's step, unless an earlier backward pass has, and return what the passes need of it."""
-    is_stale = state.stale_steps > 0
-    is_repeated = state.step == schedule.step
-    if not is_repeated:
-        state.begin_step(schedule)
-    tensors = state.carry, state.late, state.if_skipped, state.basis, state.rate
-    return Entry(matrix.offset, min(state.rank, schedule.max_rank), is_stale, is_repeated, *tensors)
 
 
 @lru_cache(maxsize=4096)

@@ -1,12 +1,12 @@
 """One warm-started step of subspace iteration (PowerSGD, arXiv 1905.13727), in torch.
 
-    L = mean of C V           the left factor, from each rank's matrix C and the previous basis V
-    R = C^T L (L^T L)^-1      a rank's right factor, so that L R^T projects C onto the columns of L
+    L = mean of G V           the left factor, from each rank's gradient G and the previous basis V
+    R = G^T L (L^T L)^-1      a rank's right factor, so that L R^T projects G onto the columns of L
     V = orthonormal basis of (mean of R) L^T L
 
 Matrix products and factorizations round differently with each library, thread count and device. Unlike in PowerSGD, L
 is therefore not orthonormalized: both factors of the result come straight from an all-reduce, and their product is
-exact. R and V may differ between ranks by rounding. A non-finite element of any C turns its whole product into NaN.
+exact. R and V may differ between ranks by rounding.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def first_basis(matrix: Matrix, device: torch.device) -> Tensor:
 
 
 def left_factor(sketch: Tensor) -> Tensor:
-    """Return L, given the mean of C V."""
+    """Return L, given the mean of G V."""
     largest = sketch.abs().amax(-2, keepdim=True).float().clamp_min(1e-30)
     return on_grid(sketch / largest)  # (rows, rank)
 

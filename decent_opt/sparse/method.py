@@ -1,14 +1,14 @@
 """One model's state under `sparse`, and the order of its events.
 
-    an exchange begins    the carry is dropped if the script has discarded gradients                     `usage.py`
-                          the ranks vote on whether its steps are regular                              `pattern.py`
+    an exchange begins    each rank notes what its script has done since the previous one    `usage.py`, `regularity.py`
     a step begins         with `tau="auto"`, the ranks may change p, the rank and `weight_share`      `auto_share.py`
-                          before whole gradients, they may raise the bits for Muon               `whole_bits.py`
-    an all-reduce sends   it asks for the `schedule`, and averages low-rank factors             `fresh_and_late.py`
+                          they may raise the bits of whole gradients for Muon                        `whole_bits.py`
+    an all-reduce ends    it looks whether the step is ordinary, and averages low-rank factors   `fresh_and_late.py`
     an exchange ends      the all-reduce's slices leave
 
-A model that is sharded across hosts has two more:
+A model that is sharded across hosts cannot wait for the end of its backward pass, and has three more:
 
+    an exchange begins    the ranks vote on whether its steps are regular, and drop the carry if not   `pattern.py`
     a reduce-scatter      it asks for the `turn`, and delays and spreads its gradients                   `carry.py`
     an optimizer steps    the weights move as their public copy                                 `public_weights.py`
 
@@ -30,14 +30,14 @@ from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from decent_opt._compile import untraced
+from decent_opt._debug import debug
 from decent_opt._patching import once, patch
 from decent_opt._private_api import SPARSE
-from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.turns import WHOLE, Places, Turn
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
-from decent_opt.config.shares import MAX_RANK, spread_for, weight_share_for
+from decent_opt.config.shares import MAX_RANK, weight_share_for
 from decent_opt.config.switches import Switch
 from decent_opt.errors import ConfigError
 from decent_opt.monitoring.optimizer_events import (
@@ -54,10 +54,12 @@ from decent_opt.replica.base_step import enclose_base_step, inherits_step
 from decent_opt.replica.muon_bits import follow_new_muons, is_muon
 from decent_opt.sparse.auto_share import AutoShare
 from decent_opt.sparse.carry import Carry
-from decent_opt.sparse.fresh_and_late import FreshAndLate, Reduce, Schedule, factor_entries
+from decent_opt.sparse.fresh_and_late import FreshAndLate, Replicas, Schedule, factor_entries
 from decent_opt.sparse.optimizers import additive_class, momentum_of
 from decent_opt.sparse.pattern import StepPattern
 from decent_opt.sparse.public_weights import ONE_PARAMETER, PublicWeights, Spans
+from decent_opt.sparse.reasons import REASONS
+from decent_opt.sparse.regularity import Regularity
 from decent_opt.sparse.usage import GradientUsage
 from decent_opt.sparse.whole_bits import WholeBits
 
@@ -87,6 +89,7 @@ class Sparse:
         self.config = config
         self.carry = Carry(config)
         self.usage = GradientUsage()
+        self.regularity = Regularity()
         self.weights = PublicWeights(self._locate_exchanged)
         self.warmup_steps = config.warmup_steps
         self.loss_scale: Callable[[], Tensor | float] = lambda: 1.0
@@ -159,11 +162,6 @@ class Sparse:
         """Whether anything of a sharded model is delayed, so that its weights need the look-ahead."""
         return self.sends_weights and (self.period > 1 or self.share < 1)
 
-    @property
-    def has_deviated(self) -> bool:
-        """Whether this rank has a reason for whole gradients that the others may not know yet."""
-        return self.usage.has_discarded or self.pattern.has_deviated
-
     def resume_at(self, steps: int) -> None:
         """Count the steps of a checkpoint, which shorten the warm-up and allow a larger p."""
         self._earlier_steps = steps - self.steps.number
@@ -172,25 +170,35 @@ class Sparse:
 
     # -- gradients -----------------------------------------------------------------------------------------------
 
-    def schedule(self, keys: Sequence[Hashable], levels: Sequence[Transport]) -> Schedule:
-        """Return what applies to a bucket of the all-reduce over `levels`. Collective, and in program order."""
+    def schedule(
+        self, keys: Sequence[Hashable], levels: Sequence[Transport], is_exact: Callable[[], bool], are_sums: bool
+    ) -> Schedule:
+        """Return what applies to a bucket of the all-reduce over `levels`. Collective, and in program order.
+
+        Args:
+            is_exact: Returns whether the step, once it has begun, is not quantized.
+            are_sums: Whether the gradients include the result of an earlier exchange.
+        """
         if not (self.has_attachment or self.steps.is_exchanging):
             if not self.steps.number:
                 self.bind(levels)
             self.steps.begin_exchange()
-        if self.ends_steps:
-            self.usage.watch(keys)
         period = self._current_period()
         self._extend_streaks(keys)
-        spread = spread_for(period, self.sends_weights)
+        self.regularity.note_gradients(are_sums)
+        if are_sums and period > 1:
+            _explain(self._notes, "sums")
+        step = self.steps.number
+        whole_bits = self._whole_bits(step)
+        bits = (None, None) if is_exact() else (self.config.bits, whole_bits)
         max_rank = self.auto.max_rank if self.auto else MAX_RANK
-        return Schedule(self.steps.number, period, spread, self.loss_scale(), max_rank)
+        return Schedule(step, period, *bits, self.loss_scale(), max_rank, self.sends_weights, bool(self.auto))
 
-    def replicas_over(self, transport: Transport, reduce: Reduce, meter: Meter) -> FreshAndLate:
-        """Return the delayed gradients of the all-reduce over a transport."""
-        if id(transport) not in self._replicas:
-            self._replicas[id(transport)] = FreshAndLate(reduce, transport, meter)
-        return self._replicas[id(transport)]
+    def delayed_of(self, replicas: Replicas) -> FreshAndLate:
+        """Return the delayed gradients of an all-reduce."""
+        if (key := id(replicas.transport)) not in self._replicas:
+            self._replicas[key] = FreshAndLate(replicas, self.regularity, partial(_explain, self._notes))
+        return self._replicas[key]
 
     def send_slices(self) -> None:
         """Start the transfers that overlap with the next step. Collective."""
@@ -246,8 +254,7 @@ class Sparse:
             self.steps.is_exchanging = False
         if self.auto:
             self.auto.report = report
-        self.usage.end_exchange()
-        self.usage.may_be_cleared = self.config.slices > 1 and not self.usage.has_stepped
+        self.usage.may_be_cleared = self.sends_weights and self.config.slices > 1 and not self.usage.has_stepped
         self.usage.may_synchronize = not self.pattern.passes_left or self.steps.number % _READ_EVERY == 0
         self._exchanges += 1
         if self._exchanges == _PATIENCE and not self.has_optimizer:
@@ -255,7 +262,7 @@ class Sparse:
                 f"sparse has seen no torch optimizer step this model's parameters in {_PATIENCE} backward passes. It "
                 "sends whole gradients until one does, so it cannot serve a script that keeps its own master weights."
             )
-        is_paused = self.pattern.was_interrupted and not self.pattern.is_slicing
+        is_paused = self.sends_weights and self.pattern.was_interrupted and not self.pattern.is_slicing
         if is_paused and self.period > 1 and "optimizer" not in self._notes:
             self._notes.setdefault(
                 "pattern",
@@ -263,9 +270,10 @@ class Sparse:
                 "gradients, loaded weights or run more backward passes than in earlier steps. It slices them again "
                 f"whenever the steps are regular; {report.usage.spell_switch(Switch.DEBUG)} logs each change.",
             )
-        for note in filter(None, self._notes.values()):
-            report.note(note)
-        self._notes = dict.fromkeys(self._notes)
+        for topic, note in list(self._notes.items()):
+            if note is not None:
+                report.note(note)
+                self._notes[topic] = None
 
     def discard(self) -> None:
         """Note that the gradients since the last step are dropped, unless an optimizer steps before the next ones."""
@@ -281,14 +289,16 @@ class Sparse:
             if self.auto.is_due(step):
                 self.wait_for_slices()
             self.period = self.auto.choose(step, self._earlier_steps, self.period)
-        period = self.period if self.config.slices > 1 and self._delays and self.pattern.allows_slices() else 1
+        may_slice = self.config.slices > 1 and self._delays and (not self.sends_weights or self.pattern.allows_slices())
+        period = self.period if may_slice else 1
         self.bits = self.config.bits if period > 1 else self._whole_bits(step)
         return period
 
     def _whole_bits(self, step: int) -> int:
         """Return the bits of whole gradients. Collective if a vote on them is due."""
         if self._whole.is_due(step):
-            self.wait_for_slices()
+            for replicas in self._replicas.values():
+                replicas.free_link()
             self._whole.vote(step, self.has_optimizer)
             if self._whole.is_settled:
                 self._notes["bits"] = (
@@ -308,14 +318,16 @@ class Sparse:
         return are_regular
 
     def _begin_exchange(self, has_ended: bool) -> Callable[[], bool]:
+        self.regularity.begin_exchange(self.usage.has_applied_all)
+        self.usage.check_states()
         self._drop_discarded()
         return self.pattern.begin_exchange(has_ended)
 
     def _drop_discarded(self) -> None:
-        """Drop the whole carry after a discard, because its sums mix the discarded gradients with older ones."""
+        """Drop a sharded model's carry after a discard, because it mixes the discarded gradients with older ones."""
         if self.usage.has_discarded:
-            for replicas in self._replicas.values():
-                replicas.discard(self.usage.has_skipped)
+            if self.usage.has_lost_all:
+                self.regularity.restart()
             self.usage.forget_discards()
             self.carry.drop()
             self.pattern.has_deviated = True
@@ -383,11 +395,15 @@ class Sparse:
                 f"warning: sparse sends whole gradients and moves all weights, without its look-ahead, because this "
                 f"{type(optimizer).__name__} is not known to only add updates to the weights (docs/sparse.md).",
             )
-        self.usage.step(own)
+        self.usage.step(optimizer, own)
         self.pattern.has_stepped = True
         self.has_optimizer = True
         if self.ends_steps:
             self.steps.end_step()
+
+    def on_create(self, optimizer: Optimizer) -> None:
+        """Note a new optimizer now, because the gradients of its first step precede that step."""
+        self.usage.replace_owner(_tensors_of(optimizer))
 
     def on_muon(self, optimizer: Optimizer) -> None:
         """Note whether a Muon that is about to step trains this model."""
@@ -423,8 +439,8 @@ class Sparse:
         """Start from the state that a new worker has, after so many steps."""
         self.clear()
         self._streaks.clear()
-        self.usage.close()
         self.usage = GradientUsage()
+        self.regularity = Regularity()
         self.bind(())
         self.resume_at(steps)
 
@@ -438,7 +454,6 @@ class Sparse:
         """Release the memory, and leave the optimizers alone."""
         with _lock:
             _models.discard(self)
-        self.usage.close()
         self.clear()
         self._streaks.clear()
 
@@ -453,17 +468,21 @@ class Sparse:
         self.loss_scale = self._scale_of_scaler
 
     def _scale_of_scaler(self) -> Tensor | float:
-        # A rank that has joined scales no loss and runs no backward pass, but must keep the other ranks' scale.
+        # A loss may have been scaled before another optimizer's step, but not before the scaler's `update`.
         is_over = self._scaled_in is not None and self._scaled_in is not _iteration_of(self._scaler)
-        is_unused = is_over and not self.usage.has_stepped
         scale: Tensor | None = getattr(self._scaler, "_scale", None)
-        return 1.0 if scale is None or is_unused else scale
+        return 1.0 if scale is None or is_over else scale
 
     def _own(self, owner: Optimizer | nn.Module) -> list[Tensor]:
         return list(filter(self.weights.knows, _tensors_of(owner)))
 
     def _locate_exchanged(self, tensors: Sequence[Tensor]) -> dict[Tensor, Spans]:
         return {tensor: ONE_PARAMETER for tensor in tensors if tensor in self._streaks}
+
+
+def _explain(notes: dict[str, str | None], reason: str) -> None:
+    debug("whole gradients: %s", reason)
+    notes.setdefault(reason, REASONS[reason])
 
 
 def _tensors_of(owner: Optimizer | nn.Module) -> Iterator[Tensor]:
@@ -487,6 +506,7 @@ def _follow_optimizers() -> None:
     follow_scalers()
     _follow_scaled_losses()
     follow_new_muons()
+    subscribe("create", Order.METHOD, partial(_for_all_models, Sparse.on_create))
     subscribe("before_update", Order.METHOD, _before_update)
     subscribe("after_update", Order.METHOD, partial(_for_all_models, Sparse.after_update))
     subscribe("zero_grad", Order.METHOD, partial(_for_all_models, Sparse.on_zero_grad))

@@ -11,16 +11,16 @@ from torch import Tensor
 
 from decent_opt.config.shares import MAX_RANK
 from decent_opt.native import cpu, gpu, passes_cpu, passes_gpu
-from decent_opt.native.passes_table import Bucket, Entry, Slice
+from decent_opt.native.passes_table import Entry, Group, Slice
 from decent_opt.sparse import passes_reference
 
 
 class Passes(Protocol):
     """A module that implements the passes. None of them waits for a GPU."""
 
-    def add_and_sketch_(self, bucket: Bucket) -> None: ...
-    def project_(self, bucket: Bucket) -> None: ...
-    def deliver_(self, bucket: Bucket) -> None: ...
+    def sketch_(self, group: Group) -> None: ...
+    def project_(self, group: Group) -> None: ...
+    def deliver_(self, group: Group, rate: float) -> None: ...
     def take_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
     def add_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
 
@@ -58,40 +58,35 @@ class _SelfTest:
         is_close = all((a - b).norm() <= 2**-7 * b.norm() for a, b in zip(own, own_expected, strict=True))
         return is_close and all(map(torch.equal, shared, shared_expected))
 
-    def _sample(self, device: torch.device) -> Bucket:
-        """Return an aligned matrix in its first backward pass, and one with a mask and odd rows in its second."""
+    def _sample(self, device: torch.device) -> Group:
+        """Return an aligned matrix, and one with odd rows and zeros."""
         entries = []
-        offset = 0
-        for rows, columns, rank, is_repeated in ((passes_gpu.PROJECT_ROWS + 3, 24, 4, False), (19, 37, 2, True)):
+        for rows, columns, rank in ((passes_gpu.PROJECT_ROWS + 3, 24, 4), (19, 37, 2)):
             values = gpu.random(3 * rows + MAX_RANK, columns, device)
-            carry, late, if_skipped = (part.bfloat16() for part in values[MAX_RANK:].chunk(3))
-            late[:, ::5].zero_()
-            rate = values.new_full((), 0.4)
-            entries.append(Entry(offset, rank, False, is_repeated, carry, late, if_skipped, values[:MAX_RANK], rate))
-            offset += rows * columns
-        buffer = gpu.random(1, offset, device)[0].flip(0).to(self.dtype)
-        buffer[entries[1].offset :: 5].zero_()
-        return Bucket(buffer, entries, rate=2 / 9, loss_scale=3.0, is_cumulative=True)
+            gradient, carry, late = values[MAX_RANK:].chunk(3)
+            entries.append(Entry(gradient.to(self.dtype), rank, values[:MAX_RANK], carry.bfloat16(), late.bfloat16()))
+        entries[1].gradient.view(-1)[::5].zero_()
+        entries[1].gradient[:, 3].zero_()
+        return Group(entries, loss_scale=3.0)
 
 
-def _run(passes: Passes, bucket: Bucket, means: Bucket) -> tuple[list[Tensor], list[Tensor]]:
-    """Run all passes with another bucket's factors as the means. Return a rank's own results, and the shared ones."""
-    passes.add_and_sketch_(bucket)
-    own = [bucket.sketches.clone()]
-    bucket.sketches.copy_(means.sketches)
-    passes.project_(bucket)
-    own.append(bucket.rights.clone())
-    bucket.rights.copy_(means.rights)
-    passes.deliver_(bucket)
+def _run(passes: Passes, group: Group, means: Group) -> tuple[list[Tensor], list[Tensor]]:
+    """Run all passes with another group's factors as the means. Return a rank's own results, and the exact ones."""
+    passes.sketch_(group)
+    own = [group.sketches.clone()]
+    group.sketches.copy_(means.sketches)
+    passes.project_(group)
+    own.append(group.rights.clone())
+    group.rights.copy_(means.rights)
+    passes.deliver_(group, rate=2 / 9)
 
-    flat = bucket.rights.new_empty(100 * len(bucket.entries))
-    passes.take_slices_([Slice(24, 124, entry.carry, entry.if_skipped) for entry in bucket.entries], flat)
-    own.append(flat)
+    carries = [entry.carry for entry in group.entries if entry.carry is not None]
+    lates = [entry.late for entry in group.entries if entry.late is not None]
+    flat = group.rights.new_empty(100 * len(group.entries))
+    passes.take_slices_([Slice(24, 124, carry) for carry in carries], flat)
     arrived = gpu.random(1, len(flat), flat.device)[0].bfloat16()
-    passes.add_slices_([Slice(24, 124, entry.late) for entry in bucket.entries], arrived)
+    passes.add_slices_([Slice(24, 124, late) for late in lates], arrived)
 
-    shared = [bucket.buffer]
-    for entry in bucket.entries:
-        own += [tensor for tensor in (entry.carry, entry.if_skipped, entry.basis) if tensor is not None]
-        shared += entry.late, entry.rate
-    return [tensor.cpu().float() for tensor in own], [tensor.cpu() for tensor in shared]
+    own += [flat, *carries, *(entry.basis for entry in group.entries)]
+    exact = [group.counts, *lates, *(entry.gradient for entry in group.entries)]
+    return [tensor.cpu().float() for tensor in own], [tensor.cpu() for tensor in exact]

@@ -1,4 +1,4 @@
-"""Decide, equally on all ranks, whether steps repeat the one pattern in which gradients may be sliced:
+"""Decide, equally on all ranks, whether the steps of a sharded model repeat the one pattern that allows slices:
 
     backward passes, no more than in an earlier step;  a step with the look-ahead;  zero_grad
 
@@ -35,7 +35,6 @@ class StepPattern:
     Attributes:
         has_deviated: Whether this rank has seen a deviation for which the ranks have not yet paused.
         has_stepped: Whether it has stepped since the previous exchange began.
-        must_ask: Without background votes, whether any rank may have deviated. It must be equal on all ranks.
         is_slicing: The latest decision.
         was_interrupted: Whether there has been any deviation.
     """
@@ -43,7 +42,6 @@ class StepPattern:
     def __init__(self, levels: Sequence[Transport] = (), accumulates: bool = True) -> None:
         self.has_deviated = False
         self.has_stepped = False
-        self.must_ask = True
         self.is_slicing = False
         self.was_interrupted = False
         self._levels = [level for level in levels if level.size > 1]
@@ -81,7 +79,7 @@ class StepPattern:
         if not self._is_decided:
             self._is_decided = True
             self._count_vote()
-            is_unsure = not self.is_slicing or (self.must_ask and not self._has_background_votes)
+            is_unsure = not (self.is_slicing and self._has_background_votes)
             if is_unsure and not self._whole_steps and self._has_any_deviated():
                 self._interrupt()
             if not (self.is_slicing or self._whole_steps):

@@ -1,4 +1,4 @@
-"""`sparse` trains on CUDA with every engine, without a race, and waits for the GPU no more often than the default."""
+"""`sparse` trains on CUDA with every engine, without a race, and replicas wait for the GPU only to look."""
 
 from collections import Counter
 from functools import partial
@@ -122,10 +122,10 @@ def fsdp1(dtype):
     return fsdp.FullyShardedDataParallel(network(), device_id=0, **options)
 
 
-def with_torch(wrap):
+def with_torch(wrap, micro_batch_count=2):
     model = wrap(torch.bfloat16)
     optimizer = sgd(model)
-    inputs = micro_batches()
+    inputs = micro_batches()[:micro_batch_count]
 
     def take_step(step):
         for x in inputs:
@@ -200,12 +200,13 @@ def test_owners_move_a_tenth_of_their_weights(ranks, engine, hosts, kernels):
     ],
 )
 def test_replicas_stay_bit_identical(ranks, wrap, hosts):
-    runs = on_hosts(ranks, partial(beside_the_default, partial(with_torch, wrap)), hosts)
+    looks = 2 if wrap is hsdp else 1  # FSDP's units are looked at one by one in its first steps.
+    runs = on_hosts(ranks, partial(beside_the_default, partial(with_torch, wrap, 1), 2 * looks), hosts)
     assert torch.equal(runs[0].masters, runs[hosts.index(1)].masters)
 
 
 def returns_to_whole_gradients():
-    periods = [1, 2, 2, 1, 1, 1, 2, 2, 1, 1, 1, 1, 1]
+    periods = [1, 2, 2, 2, 1, 1, 1, 2, 2, 1, 1, 1, 1, 1]
 
     def train():
         model = ddp(torch.float32)
@@ -268,7 +269,7 @@ def with_scaler(wrap, is_fused, **scaling):
 def with_two_loss_scales(wrap, is_fused):
     train = partial(with_scaler, wrap, is_fused)
     # A fused optimizer skips its step on the GPU, and the host must learn of that in each step.
-    steady = beside_the_default(train, added_syncs=2 * is_fused)
+    steady = beside_the_default(train, added_syncs=2 * is_fused + 2 * (wrap is ddp))
     return steady, launched(partial(train, growth_interval=1), algorithm="sparse", tau=0.5)
 
 
@@ -334,7 +335,8 @@ def with_megatron(settings, copies):
 
 def megatron_beside_the_default(settings):
     copies = {}
-    return beside_the_default(partial(with_megatron, settings, copies)), copies
+    looks = 0 if settings.get("is_sharded", True) else 2
+    return beside_the_default(partial(with_megatron, settings, copies), looks), copies
 
 
 OFFLOAD = {"optimizer_cpu_offload": True, "optimizer_offload_fraction": 0.5, "use_precision_aware_optimizer": True}
@@ -386,7 +388,7 @@ def fits_its_share(wrap):
             optimizer.step()
             optimizer.zero_grad()
 
-        return record(take_step, list(model.parameters()), steps=11)
+        return record(take_step, list(model.parameters()), steps=12)
 
     with link(transfer=9.0):
         fixed = launched(train, algorithm="sparse", tau=0.5)

@@ -12,9 +12,8 @@ pytestmark = pytest.mark.skipif(not cpu.available(), reason="needs the C kernels
 
 @pytest.mark.parametrize("dtype", passes_cpu.DTYPES, ids=str)
 @pytest.mark.parametrize("loss_scale", [1.0, 3000.0])
-@pytest.mark.parametrize("is_cumulative", [False, True])
-def test_the_passes_match_the_reference(dtype, loss_scale, is_cumulative):
-    check_passes(passes_cpu, CPU, dtype, loss_scale, is_cumulative)
+def test_the_passes_match_the_reference(dtype, loss_scale):
+    check_passes(passes_cpu, CPU, dtype, loss_scale)
 
 
 def test_slices_are_taken_and_added_bit_for_bit():

@@ -89,6 +89,6 @@ def test_hadamard_kernels_compile(compiled: Variants, architecture: str, case: s
 def test_the_passes_of_sparse_compile(compiled: Variants, architecture: str, case: str) -> None:
     variants = compiled.get(case) or compile_cases(architecture, [case])[case]
     names = [variant["kernel"] for variant in variants]
-    assert names == ["add_and_sketch", "left_factor", "project", "deliver", "move_slices"]
+    assert names == ["sketch", "left_factor", "project", "deliver", "move_slices"]
     assert all(variant["paired_accesses"] > 0 for variant in variants if variant["kernel"] != "left_factor")
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor

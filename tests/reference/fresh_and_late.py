@@ -3,13 +3,13 @@
 Each worker i has a carry C_i, and all share a basis V and the late part D. A step with the period p > 1 is
 
     D += the slices that were sent one step ago, or two on more than two workers
-    C_i += G_i
-    P = an orthonormal basis of mean_i(C_i) V;   Q_i = C_i^T P;   C_i -= P Q_i^T;   V = mean_i(Q_i)
+    P = an orthonormal basis of mean_i(G_i) V;   Q_i = G_i^T P;   C_i += G_i - P Q_i^T;   V = mean_i(Q_i)
     result = P V^T + a D;   D -= a D,   with a = 2 / (p + 1)
     the next of p slices of rows of mean_i(C_i) is sent, and zeroed in each C_i
 
-With p = 1, the result is the mean gradient plus all that is delayed. Unlike the package, this orthonormalizes P as
-PowerSGD does. It imports nothing from it.
+With p = 1, the result is the mean gradient plus all that is delayed. A step that is not ordinary gets only the mean
+gradient, and only the first line applies. Unlike the package, this orthonormalizes P as PowerSGD does. It imports
+nothing from it.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 
 
-def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int], rank: int) -> Iterator[Tensor]:
-    """Yield the result of each step, given its gradients (workers, rows, columns) and its period."""
+def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int | None], rank: int) -> Iterator[Tensor]:
+    """Yield each step's result, given its gradients (workers, rows, columns) and its period if it is ordinary."""
     workers, rows, columns = gradients[0].shape
     carries = torch.zeros(workers, rows, columns, dtype=torch.float64)
     late = torch.zeros_like(carries[0])
@@ -29,15 +29,18 @@ def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int], rank
     in_flight: dict[int, Tensor] = {}  # by the step of its arrival
     turn = 0
     for step, (gradient, period) in enumerate(zip(gradients, periods, strict=True)):
-        carries = carries + gradient
-        if period == 1:
-            yield carries.mean(0) + late + sum(in_flight.values())
-            carries, late, in_flight = 0 * carries, 0 * late, {}
-            continue
+        gradient = gradient.double()
         late = late + in_flight.pop(step, 0)
-        left = torch.linalg.qr(carries.mean(0) @ basis).Q
-        rights = carries.mT @ left
-        carries = carries - left @ rights.mT
+        if period is None:
+            yield gradient.mean(0)
+            continue
+        if period == 1:
+            yield gradient.mean(0) + carries.mean(0) + late + sum(in_flight.values())
+            carries, late, in_flight, turn = 0 * carries, 0 * late, {}, 0
+            continue
+        left = torch.linalg.qr(gradient.mean(0) @ basis).Q
+        rights = gradient.mT @ left
+        carries = carries + gradient - left @ rights.mT
         basis = torch.linalg.qr(rights.mean(0)).Q
         share = 2 / (period + 1) * late
         late = late - share

@@ -70,7 +70,7 @@ def slow_steps(run, attachment):
 
 
 def has_late_slices(run):
-    return any(replicas._states for replicas in attachment_of(run.model).state.sparse._replicas.values())
+    return any(replicas._delayed for replicas in attachment_of(run.model).state.sparse._replicas.values())
 
 
 def loses_nothing(rank, driver):

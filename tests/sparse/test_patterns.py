@@ -61,7 +61,7 @@ def sees_plain_gradients(rank, engine, script):
     ("script", "engine"),
     [
         *product([gradients_per_task, gradients_after_training], ENGINES),
-        *product([sum_after_training], ["fsdp2", "fsdp1"]),  # Replicas round the first pass (`test_replicas.py`).
+        *product([sum_after_training], ["fsdp2", "fsdp1"]),
     ],
 )
 def test_passes_that_are_not_stepped_see_the_plain_gradients(own_ranks, engine, script):
@@ -129,7 +129,7 @@ def test_no_gradient_is_applied_twice_and_only_a_discard_loses_any(own_ranks, pe
 
 def one_rank_skips(rank):
     with unquantized():
-        run = Run("ddp")
+        run = Run("fsdp2")
         run.train(range(3))
         run.backward(3)
         if rank:
@@ -174,7 +174,7 @@ def test_a_periodic_deviation_rarely_meets_a_carry(every):
 
 def logs(rank, switch):
     with mock.patch.dict("os.environ", DECENT_OPT_DEBUG=switch), sparse() as output:
-        run = Run("ddp")
+        run = Run("fsdp2")
         run.train(range(2))
         run.attachment.pause()
         run.attachment.resume()

@@ -1,11 +1,13 @@
 """`sparse` for replicas: its reference, what it delivers, and that all ranks keep the same bits."""
 
 import copy
+import hashlib
 import math
 import random
 import threading
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from itertools import pairwise
 from types import SimpleNamespace
 from unittest import mock
 
@@ -17,8 +19,7 @@ from torch.distributed import fsdp
 
 from decent_opt.communication import DistributedTransport
 from decent_opt.exchange.attachment import attachment_of
-from decent_opt.native import cpu
-from decent_opt.sparse import fresh_and_late, low_rank
+from decent_opt.sparse import fresh_and_late, low_rank, passes_reference
 from decent_opt.sparse.auto_share import AutoShare
 from tests.integrations.engines import mesh_of
 from tests.reference.fresh_and_late import averaged_gradients
@@ -26,7 +27,8 @@ from tests.sparse.prescribed import Prescribed, Run, gradient_of, local, sparse,
 
 SHAPES = [(256, 256), (128, 128), (128, 128), (70, 40), (8, 64), (1, 50)]
 RANKS = [4, 2, 2, 1]  # The last two are too thin to be delayed.
-PERIODS = [1, 4, 4, 4, 4, 4, 2, 2, 3, 3, 64, 64, 64, 1, 1, 8, 8, 8, 1]
+PERIODS = [1, 4, 4, 4, 4, 4, 4, 4, 2, 2, 3, 3, 64, 64, 64, 1, 1, 8, 8, 8, 1]
+SPIKE = 5  # the step in which one rank has an outlier
 
 
 class Layers(nn.Module):
@@ -108,22 +110,26 @@ def hosts(count):
 
 
 def follows_reference(rank, count):
+    size = dist.get_world_size()
+    factors = torch.ones(len(PERIODS), size)
+    factors[SPIKE, -1] = 100
     with unquantized(**hosts(count)), Replica().choosing() as run:
-        history = run.train(PERIODS)
+        history = [run.train([period], factor=factors[t, rank])[0] for t, period in enumerate(PERIODS)]
     errors = []
     for index, shape in enumerate(SHAPES):
+        everyone = torch.stack([gradients_of(t, one)[index] for t in range(len(PERIODS)) for one in range(size)])
+        everyone *= factors.view(-1, 1, 1) if index == 1 else 1
         # A host's ranks count as one worker, because everything is linear.
-        everyone = [[gradients_of(t, one)[index] for one in range(dist.get_world_size())] for t in range(len(PERIODS))]
-        gradients = [torch.stack(step).view(count, -1, *shape).mean(1) for step in everyone]
+        gradients = everyone.view(len(PERIODS), count, -1, *shape).mean(2)
         is_delayed = index < len(RANKS)
-        periods = PERIODS if is_delayed else [1] * len(PERIODS)
+        periods = [period if is_delayed and t not in (1, SPIKE) else None for t, period in enumerate(PERIODS)]
         expected = averaged_gradients(gradients, periods, RANKS[index] if is_delayed else 1)
         errors += [float((step[index] - one).norm() / one.norm()) for step, one in zip(history, expected, strict=True)]
     return errors
 
 
 @pytest.mark.parametrize(("size", "count"), [(2, 2), (3, 3), (4, 2)])
-def test_gradients_match_the_reference_while_the_period_changes(own_ranks, size, count):
+def test_gradients_match_the_reference_with_a_spike_and_new_periods(own_ranks, size, count):
     errors = own_ranks.run(follows_reference, size, (count,))[0]
     assert max(errors) < 0.01  # The package rounds to bfloat16 four times, and has a ridge of 1e-3.
 
@@ -135,12 +141,12 @@ def conserves(rank, count, seed):
         for step in range(48):
             run.period = generator.choice([run.period] * 4 + [1, 2, 3, 8, 16]) if step > 1 else 4
             unused = [index for index in (0, 2, 3) if generator.random() < 0.3]
-            overflows = step in (9, 10, 25)  # The second meets the exchange that delivers what the first has kept.
-            for _ in range(2 if step == 0 else generator.choice([1, 1, 2])):
+            overflows = step in (9, 10, 25)
+            for _ in range(2 if step in (15, 30) else 1):
                 run.backward(unused, math.inf if overflows and rank == 1 else 1.0, counts=not overflows)
             run.step()
             delayed_steps += run.errors[1] > 0.3
-        run.train([1])
+        run.train([1] * 10)
     assert delayed_steps > 15  # Whole gradients would conserve too.
     return run.errors
 
@@ -161,8 +167,6 @@ def accumulates_whole_gradients(rank, count, disturbance):
                 overflows = (step, index, rank, disturbance) == (1, 3, 1, "overflow")
                 run.backward(unused=[0], factor=math.inf if overflows else 1.0)
             gradient = run.step()[1]
-        (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
-        assert not replicas._totals
     exact = run.given[1] - before
     return float((gradient - exact).norm() / exact.norm())
 
@@ -176,15 +180,15 @@ def test_the_error_of_whole_gradients_does_not_compound_over_a_steps_passes(own_
 
 
 def returns_to_whole_gradients(rank, count):
-    """Layer 0 is unused from the return on, and an overflow takes back the step that delivers the other layers."""
+    """Layer 0 is unused from the return on, and the first step that could deliver the others overflows."""
     with unquantized(**hosts(count)), Replica(is_scaled=True).choosing() as run:
         run.train([4] * 6)
         (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
         run.train([1], unused=[0], factor=math.inf, counts=False)
         run.train([1] * 3, unused=[0])
-        assert [state.late.shape for state in replicas._states.values()] == [SHAPES[0]]
+        assert [state.late.shape for state in replicas._delayed.values()] == [SHAPES[0]]
         run.train([1] * 3)
-        assert not replicas._states
+        assert not replicas._delayed
         run.train([4, 4, 4, 1])
     return run.errors
 
@@ -194,41 +198,59 @@ def test_whole_gradients_release_each_matrix_once_nothing_of_it_is_delayed(own_r
     assert max(own_ranks.run(returns_to_whole_gradients, count, (count,))[0]) < 0.15  # as above
 
 
-def stays_identical(rank, count, seed):
+EVENTS = ["spike", "skipped spike", "overflow", "discard", "mask", "new optimizer", "load", "load on one rank"]
+
+
+def run_drawn_script(rank, seed):
+    """Return each step's event, whether it should be whole, and the gradients and weights."""
     generator = random.Random(seed)
-    with ExitStack() as stack:
-        stack.callback(torch.set_num_threads, torch.get_num_threads())
-        torch.set_num_threads(1 + rank % 2)
-        if rank == 1:  # It has no kernels, and its library rounds differently.
-            stack.enter_context(mock.patch.object(cpu, "available", return_value=False))
-            whitening = low_rank._whitening
-            stack.enter_context(mock.patch.object(low_rank, "_whitening", lambda x: whitening(x) * (1 + 1e-4)))
-        stack.enter_context(sparse(**hosts(count)))
-        run = stack.enter_context(Replica(is_scaled=seed % 2 == 1).choosing())
-        saved = copy.deepcopy(run.module.state_dict())
-        history = []
-        for _ in range(40):
-            run.period = generator.choice([run.period] * 3 + [2, 5, 16, 64])
-            (action,) = generator.choices(["step", "discard", "overflow", "load", "peek"], [24, 1, 1, 1, 1])
-            run.backward([0] * (generator.random() < 0.2), math.nan if action == "overflow" and rank == 0 else 1.0)
-            if action == "discard" or (action == "overflow" and not run.scaler.is_enabled()):
+    mask = torch.rand(SHAPES[1], generator=torch.Generator().manual_seed(0)) < 0.8
+    history = []
+    with Replica(is_scaled=seed % 2 == 1).choosing() as run:
+        events = [event for special in generator.sample(EVENTS, len(EVENTS)) for event in (*["step"] * 6, special)]
+        for previous, event in pairwise(["step", *events, "step"]):
+            run.period = generator.choice([2, 5, 16])
+            factors = {"spike": 1e3, "skipped spike": 1e3, "overflow": math.nan} if rank == 0 else {}
+            run.backward([0] * (generator.random() < 0.2), mask if event == "mask" else factors.get(event, 1.0))
+            gradients = [w.grad.clone() for w in run.module.weights if w.grad is not None]
+            if event in ("discard", "skipped spike") or (event == "overflow" and not run.scaler.is_enabled()):
                 run.optimizer.zero_grad()
-                continue
-            gradients = run.step()
-            assert all(gradient.isfinite().all() for gradient in gradients) == (action != "overflow")
-            if action == "load":
-                run.module.load_state_dict(saved)
-            if action == "peek" and rank == 0:
+            else:
+                run.step()
+            if event == "new optimizer":
+                run.optimizer = torch.optim.RMSprop(run.module.parameters(), 1e-3)
+            if event == "load" or (event == "load on one rank" and rank == 0):
                 run.module.load_state_dict(copy.deepcopy(run.module.state_dict()))
-            tensors = [*(gradient.nan_to_num() for gradient in gradients), *run.module.state_dict().values()]
-            history.append(hash(tuple(torch.cat([t.flatten() for t in tensors]).view(torch.int32).tolist())))
+            is_unusual = event in EVENTS[:3] or previous in ("discard", *EVENTS[-3:])
+            weights = [w.detach().clone() for w in run.module.weights]
+            history.append((event, is_unusual, gradients, weights))
     return history
 
 
+def stays_identical(rank, count, seed):
+    with sparse(**hosts(count), tau=1):
+        whole = run_drawn_script(rank, seed)
+    with ExitStack() as stack:
+        if rank == 1:  # It has no kernels for the slices, and its library rounds differently.
+            stack.enter_context(mock.patch.object(fresh_and_late, "passes_for", return_value=passes_reference))
+            whitening = low_rank._whitening
+            stack.enter_context(mock.patch.object(low_rank, "_whitening", lambda x: whitening(x) * (1 + 1e-4)))
+        stack.enter_context(sparse(**hosts(count), tau=0.25 if seed < 2 else "auto"))
+        history = run_drawn_script(rank, seed)
+    sliced_steps = 0
+    for (event, is_unusual, found, _), (_, _, expected, _) in zip(history, whole, strict=True):
+        are_equal = [torch.equal(a.nan_to_num(), b.nan_to_num()) for a, b in zip(found, expected, strict=True)]
+        assert all(are_equal) or not is_unusual, event
+        assert event != "mask" or are_equal[-5]
+        sliced_steps += not all(are_equal)
+    assert sliced_steps > 10
+    tensors = (tensor.nan_to_num().flatten() for *_, gradients, weights in history for tensor in gradients + weights)
+    return hashlib.sha256(torch.cat(list(tensors)).numpy()).hexdigest()
+
+
 @pytest.mark.parametrize(("size", "count", "seed"), [(2, 2, 0), (2, 2, 1), (3, 3, 2), (4, 2, 3)])
-def test_all_ranks_keep_the_same_gradients_and_weights(own_ranks, size, count, seed):
-    first, *others = own_ranks.run(stays_identical, size, (count, seed))
-    assert all(other == first for other in others)
+def test_all_ranks_keep_the_same_bits_and_an_unusual_step_equals_a_whole_one(own_ranks, size, count, seed):
+    assert len(set(own_ranks.run(stays_identical, size, (count, seed)))) == 1
 
 
 def test_the_product_of_the_factors_is_exact():
@@ -241,20 +263,25 @@ def test_the_product_of_the_factors_is_exact():
 
 def discards(rank, count, event):
     with unquantized(**hosts(count)), Replica().choosing() as run:
-        run.train([4] * 4)
-        if event == "load":
-            run.train([4], factor=1e6)
-            run.module.load_state_dict(run.module.state_dict())
-        else:
-            run.backward(factor=event)
-            assert run.module.weights[1].grad.isfinite().all() == math.isfinite(event)
+        run.train([4] * 6)
+        assert run.errors[1] > 0.3
+        if event == "discard":
+            run.backward()
             run.optimizer.zero_grad()
-        assert all(gradients[1].abs().max() < 100 for gradients in run.train([4] * 8))
+        elif event == "load":
+            run.module.load_state_dict(run.module.state_dict())
+        elif event == "cleared state":
+            run.optimizer.state.clear()
+        else:
+            run.optimizer = torch.optim.RMSprop(run.module.parameters(), 1e-3)
+        torch._foreach_zero_(run.given + run.applied)
+        run.train([4] * 20 + [1])
+    assert max(run.errors) < 0.15  # as above
 
 
-@pytest.mark.parametrize("event", [math.inf, 1e6, "load"])
+@pytest.mark.parametrize("event", ["discard", "load", "cleared state", "new optimizer"])
 @pytest.mark.parametrize("count", [2, 3])
-def test_a_discarded_gradient_and_one_of_earlier_weights_never_arrive(own_ranks, count, event):
+def test_a_discarded_gradient_and_those_of_an_earlier_run_never_arrive(own_ranks, count, event):
     own_ranks.run(discards, count, (count, event))
 
 
@@ -275,7 +302,7 @@ def in_bands(rank):
         with Replica().choosing() as run:
             run.train([4] * 6)
             (replicas,) = attachment_of(run.model).state.sparse._replicas.values()
-            assert sorted(len(state.late) for state in replicas._states.values()) == [70, 85, 85, 86, 128, 128]
+            assert sorted(len(state.late) for state in replicas._delayed.values()) == [70, 85, 85, 86, 128, 128]
             run.train([1])
     fresh_and_late._bands.cache_clear()
     assert max(run.errors) < 0.1  # as above
@@ -286,21 +313,21 @@ def test_a_large_matrix_is_cut_into_bands(own_ranks):
 
 
 def overlaps(rank):
-    has_stepped = threading.Event()
+    is_in_backward = threading.Event()
     post = DistributedTransport.post_beside_rounds
 
-    def after_the_step(*arguments):
-        assert has_stepped.wait(30)
+    def in_the_next_backward_pass(*arguments):
+        assert is_in_backward.wait(30)
         return post(*arguments)
 
-    with sparse(), mock.patch.object(DistributedTransport, "post_beside_rounds", after_the_step):
+    with sparse(), mock.patch.object(DistributedTransport, "post_beside_rounds", in_the_next_backward_pass):
         run = Run("ddp")
-        run.train(range(2))
-        has_stepped.set()
-        assert torch.linalg.matrix_rank(run.train([2])[0]) > 1
+        assert torch.linalg.matrix_rank(run.train(range(3))[2]) == 1
+        run.parameter.register_hook(lambda _: is_in_backward.set())
+        assert torch.linalg.matrix_rank(run.train([3])[0]) > 1
 
 
-def test_a_step_does_not_wait_for_its_slices(own_ranks):
+def test_slices_travel_until_the_next_backward_pass_ends(own_ranks):
     own_ranks.run(overlaps, 2)
 
 
@@ -325,7 +352,7 @@ def accumulates_after_training(rank, engine):
         run.train(range(3), factor=0)
         total = [run.backward(batch) for batch in range(3)][-1]
     expected = sum(gradient_of(batch, one) for batch in range(3) for one in range(2)) / 2
-    assert (total - expected).norm() < 2**-8 * expected.norm()  # The first pass is rounded to bfloat16.
+    assert torch.equal(total, expected.float())
 
 
 @pytest.mark.parametrize("engine", ["ddp", "hsdp"])
@@ -345,7 +372,7 @@ def with_shards_across_hosts(rank):
             applied.append(local(model.weight.grad).clone())
             optimizer.step()
             optimizer.zero_grad()
-    assert [int(torch.linalg.matrix_rank(gradient)) == 1 for gradient in applied[:3]] == [False, True, False]
+    assert [int(torch.linalg.matrix_rank(gradient)) == 1 for gradient in applied[:4]] == [False, False, True, False]
     expected = sum(gradient_of(step, one) for step in range(8) for one in range(4)).chunk(2)[rank % 2] / 4
     assert (sum(applied) - expected).norm() < 2**-8 * expected.norm()  # Both carries are in bfloat16.
     return local(model.weight)
@@ -369,24 +396,49 @@ def noise(*seeds):
     return torch.randn(128, 128, generator=torch.Generator().manual_seed(hash(seeds) % 2**31))
 
 
-def scattered_zeros(rank):
-    """Train with a tenth of zeros that move, as between two ReLUs, and a twentieth that a mask keeps."""
-    is_kept = noise(-1) < 1.645
+ZEROS = {
+    "a small mask": lambda step, rank: torch.eye(128) > 0,
+    "frozen rows": lambda step, rank: (torch.arange(128) < 3)[:, None].expand(128, 128),
+    "a mask beside other zeros": lambda step, rank: (noise(-1) > 1.5) | (noise(step, rank, 1) > 2),
+}
+
+
+def masks_later(rank, kind):
+    with sparse(tau=0.25, **hosts(2)) as output:
+        module = OneMatrix()
+        model = nn.parallel.DistributedDataParallel(module)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+        for step in range(12):
+            optimizer.zero_grad()
+            model(noise(step, rank) * ~(ZEROS[kind](step, rank) & (step >= 8))).backward()
+            assert step < 8 or not module.weight.grad[ZEROS[kind](step, 0) & ZEROS[kind](step, 1)].any()
+            optimizer.step()
+    assert output.getvalue().count("looks masked") == (rank == 0)
+
+
+@pytest.mark.parametrize("kind", ZEROS)
+def test_a_mask_that_begins_in_mid_run_keeps_its_zeros(own_ranks, kind):
+    own_ranks.run(masks_later, 2, (kind,))
+
+
+def has_rows_of_its_own(rank):
     with sparse(tau=0.25, **hosts(2)):
         module = OneMatrix()
         model = nn.parallel.DistributedDataParallel(module)
         optimizer = torch.optim.SGD(model.parameters(), 1e-3)
-        for step in range(24):
+        for step in range(3):
             optimizer.zero_grad()
-            sign = (-1) ** step  # Slices alone would cancel this part.
-            model((10 * sign + noise(step, rank)) * (noise(step) < 1.282) * is_kept).backward()
-            assert not module.weight.grad[~is_kept].any()
+            model(noise(step, rank) * (torch.arange(128) % 4 == rank)[:, None]).backward()
             optimizer.step()
-    assert sign * module.weight.grad[is_kept].mean() > 7  # Nine tenths of 10 are due.
+    return int(torch.linalg.matrix_rank(module.weight.grad))
 
 
-def test_zeros_that_move_keep_the_low_rank_part_and_a_small_mask_keeps_its_zeros(own_ranks):
-    own_ranks.run(scattered_zeros, 2)
+def test_an_embedding_whose_rows_differ_between_the_ranks_is_sliced(own_ranks):
+    assert own_ranks.run(has_rows_of_its_own, 2) == [2, 2]
+
+
+# The last gradient has rows of its own, so that the others do not blur it. Zeros would count as a mask.
+ROWS = {is_last: torch.where((torch.arange(128) < 32) == is_last, 1, 1e-4)[:, None] for is_last in (False, True)}
 
 
 def joins(rank, extra_batches, is_scaled):
@@ -399,10 +451,15 @@ def joins(rank, extra_batches, is_scaled):
             with model.join():
                 for step in range(steps):
                     optimizer.zero_grad()
-                    scaler.scale(model(noise(epoch, step) * (1 if (epoch, step) == (0, 7) else 1e-4))).backward()
+                    scaler.scale(
+                        model(
+                            noise(epoch, step) * (2 if (epoch, step) == (0, 7) else 1) * ROWS[(epoch, step) == (0, 7)]
+                        )
+                    ).backward()
                     scaler.step(optimizer)
                     scaler.update()
-    return float(-(module.weight.detach() * noise(0, 7)).sum() / noise(0, 7).square().sum())
+    last = 2 * noise(0, 7) * ROWS[True]
+    return float(-(module.weight.detach() * last).sum() / last.square().sum())
 
 
 @pytest.mark.parametrize(("extra_batches", "is_scaled"), [(1, False), (3, True)])

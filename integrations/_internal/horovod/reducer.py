@@ -182,13 +182,10 @@ class Reducer:
             must_connect |= (self._connection.rank, self._connection.size) != (transport.rank, transport.size)
         # A joined rank contributes its zeros on one device, so the flags must be where the gradients are.
         device = next(iter(self.parameters.values())).device
-        has_deviated = self.sparse is not None and self.sparse.has_deviated
         has_no_sums = self._allreduce is None or not self._allreduce.running_sums.has_any()
-        flags = torch.tensor([True, must_connect, has_deviated, has_no_sums], dtype=torch.float32, device=device)
+        flags = torch.tensor([True, must_connect, has_no_sums], dtype=torch.float32, device=device)
         transport.average_([flags])
-        share_present, share_connecting, share_deviating, share_without_sums = flags.tolist()
-        if self.sparse is not None:
-            self.sparse.pattern.must_ask = share_deviating > 0
+        share_present, share_connecting, share_without_sums = flags.tolist()
         # A GPU divides by multiplying with the reciprocal, so n / n may be less than 1.
         self._has_joined_rank = round(share_present * transport.size) < transport.size
         # A joined rank's step counter falls behind, so all ranks restart `sparse` in the next step that they share.

@@ -108,7 +108,7 @@ def patch_public_copy(module: ModuleType) -> None:
 
 
 def patch_passes(module: ModuleType) -> None:
-    _add_stand_ins(module, **{name: partial(_run_pass, name) for name in ("add_and_sketch_", "project_", "deliver_")})
+    _add_stand_ins(module, **{name: partial(_run_pass, name) for name in ("sketch_", "project_", "deliver_")})
     _add_stand_ins(module, **{name: partial(_move_slices, name) for name in ("take_slices_", "add_slices_")})
 
 
@@ -235,40 +235,41 @@ def _publish_(segments: Sequence[Any], before: Tensor, look_ahead: float, share:
     _launch("publish", [before], tensors)
 
 
-def _run_pass(name: str, bucket: Any) -> None:
+def _run_pass(name: str, group: Any, *arguments: Any, **options: Any) -> None:
     """The C kernels find the matrices by the addresses in the table, which are those of host memory."""
-    from decent_opt.native import passes_cpu
+    from decent_opt.native import passes_cpu, passes_table
 
-    on_cpu = SimpleNamespace(**vars(bucket))
-    for field, value in vars(bucket).items():
+    on_cpu = SimpleNamespace(**vars(group))
+    for field, value in vars(group).items():
         if isinstance(value, Tensor) and value.is_cuda:
             setattr(on_cpu, field, native().alias_on_cpu(value))
-    buffer = on_cpu.buffer
-    on_cpu.buffer = _for_c(buffer)
-    getattr(passes_cpu, name)(on_cpu)
+    gradients = [entry.gradient for entry in group.entries]
+    aliases = list(map(native().alias_on_cpu, gradients))
+    on_cpu.entries = [entry._replace(gradient=_for_c(one)) for entry, one in zip(group.entries, aliases, strict=True)]
+    on_cpu.table = [
+        number for pair in zip(on_cpu.entries, group.places, strict=True) for number in passes_table._row(*pair)
+    ]
+    getattr(passes_cpu, name)(on_cpu, *arguments, **options)
 
-    entries = bucket.entries
-    gradients = [bucket.buffer.narrow(0, entry.offset, entry.late.numel()) for entry in entries]
-    carries = [entry.carry for entry in entries]
-    bases = [entry.basis for entry in entries]
-    held = [one for entry in entries for one in (entry.late, entry.if_skipped, entry.rate) if one is not None]
-    scales = [bucket.loss_scale] if isinstance(bucket.loss_scale, Tensor) and bucket.loss_scale.is_cuda else []
-    if name == "add_and_sketch_":
-        _launch("add_and_sketch", [*gradients, *bases, *scales], [bucket.sketches, *carries, *held])
+    bases = [entry.basis for entry in group.entries]
+    scales = [group.loss_scale] if isinstance(group.loss_scale, Tensor) and group.loss_scale.is_cuda else []
+    if name == "sketch_":
+        _launch("sketch", [*gradients, *bases, *scales], [group.sketches, group.counts])
     elif name == "project_":
-        _launch("left_factor", [bucket.sketches], [bucket.factors])
-        _launch("project", carries, [bucket.rights, bucket.factors])
+        _launch("left_factor", [group.sketches], [group.factors])
+        _launch("project", [*gradients, *scales], [group.rights, group.factors])
     else:
-        if on_cpu.buffer is not buffer:
-            buffer.copy_(on_cpu.buffer)
-        factors = bucket.sketches, bucket.rights, bucket.factors
-        _launch("deliver", [*factors, *scales], [*gradients, *carries, *bases, *held])
-        torch.autograd.graph.increment_version(bucket.buffer)
+        for alias, entry in zip(aliases, on_cpu.entries, strict=True):
+            if entry.gradient is not alias:
+                alias.copy_(entry.gradient)
+        held = [one for entry in group.entries for one in (entry.carry, entry.late)]
+        _launch("deliver", [group.rights, group.factors, *scales], [*gradients, *held, *bases])
+        torch.autograd.graph.increment_version(gradients)
 
 
 def _move_slices(name: str, slices: Sequence[Any], flat: Tensor) -> None:
     from decent_opt.native import passes_cpu
 
     getattr(passes_cpu, name)(slices, flat)
-    parts = [one.view(-1)[start:stop] for start, stop, *matrices in slices for one in matrices if one is not None]
+    parts = [matrix.view(-1)[start:stop] for start, stop, matrix in slices]
     _launch("move_slices", [], [flat, *parts])

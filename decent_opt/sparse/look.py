@@ -1,0 +1,114 @@
+"""The look that precedes any delay of a replica's gradients: is this an ordinary step, and for which matrices?
+
+Each rank fills a small table, and all decide alike from its exact mean. A step is ordinary if
+
+    - on all ranks, the latest steps were regular                                                  `regularity.py`
+    - the gradients' norm is finite, and at most `OUTLIER` times the usual one
+
+A matrix is *masked* if a low-rank part would fill zeros that the script may rely on: if all ranks have the same zeros,
+or if any rank has many outside its zero rows and columns. The zeros of embeddings and of ReLUs differ between the ranks
+and fill whole rows or columns, and terms that cancel leave few.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decent_opt.compression.base import wide
+from decent_opt.native import gpu
+from decent_opt.native.passes_table import Group
+
+OUTLIER = 2.5
+SCATTERED_ZEROS = 0.01  # of the elements outside zero rows and columns
+_MEMORY = 0.9  # of the usual norm
+
+
+class Flags(NamedTuple):
+    """What one rank knows about its script, or after the mean, the share of the ranks for which it holds.
+
+    Attributes:
+        is_irregular: Too few of the latest steps were regular.
+        has_restarted: The optimizer or the weights have been replaced since the previous look.
+        has_applied_all: No sliced gradient has been discarded since then.
+    """
+
+    is_irregular: float
+    has_restarted: float
+    has_applied_all: float
+
+
+class Seen(NamedTuple):
+    """What the ranks have seen of one matrix.
+
+    Attributes:
+        square: The mean of their squared norms, without the loss scale.
+    """
+
+    square: float
+    is_used: bool
+    is_masked: bool
+
+
+def own_table(group: Group, flags: Flags) -> Tensor:
+    """Return this rank's table for a group whose first pass has run. This does not wait for a GPU."""
+    device = group.counts.device
+    gradients = [entry.gradient for entry in group.entries]
+    norms = torch.stack(torch._foreach_norm(gradients, dtype=wide(gradients[0].dtype))).double() / group.loss_scale
+    nonzeros, rows, columns, hashes = group.counts.double().unbind(1)
+    sizes = gpu.table(tuple(gradient.numel() for gradient in gradients), torch.float64, device)
+    marks = (hashes + 1) * (nonzeros < sizes)
+    is_scattered = nonzeros < (1 - SCATTERED_ZEROS) * rows * columns
+    header = gpu.table(tuple(map(float, flags)), torch.float64, device)
+    return torch.cat([header, norms.square(), nonzeros, is_scattered, marks, marks.square()])
+
+
+def read(mean: Tensor, ranks: int) -> tuple[Flags, list[Seen]]:
+    """Interpret the mean of the ranks' tables, in host memory."""
+    header = len(Flags._fields)
+    seen = []
+    for square, nonzeros, scattered, mark, mark_square in mean[header:].view(5, -1).T.tolist():
+        # Whole numbers that are not all equal have a variance of at least 1 / (2 n).
+        has_shared_zeros = mark > 0 and mark_square - mark * mark < 0.25 / ranks
+        seen.append(Seen(square, nonzeros > 0, has_shared_zeros or scattered > 0))
+    return Flags(*mean[:header].tolist()), seen
+
+
+class UsualNorms:
+    """The running mean of each matrix's squared norm, which is the same on all ranks."""
+
+    def __init__(self) -> None:
+        self._squares: dict[Hashable, float] = {}
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._squares
+
+    def is_outlier(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> bool:
+        """Return whether the matrices' norm is not finite, or is an outlier as far as their usual norms are known."""
+        total, usual = self._sums(keys, seen)
+        return not all(math.isfinite(one.square) for one in seen) or total > OUTLIER**2 * usual
+
+    def update(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> None:
+        """Include a step. An outlier counts with the limit, so that one has little effect, but a series has."""
+        if not all(math.isfinite(one.square) for one in seen):
+            return
+        total, usual = self._sums(keys, seen)
+        weight = min(1.0, OUTLIER**2 * usual / total) if total else 1.0
+        for key, one in zip(keys, seen, strict=True):
+            if one.square > 0:
+                earlier = self._squares.get(key)
+                square = one.square if earlier is None else _MEMORY * earlier + (1 - _MEMORY) * weight * one.square
+                self._squares[key] = square
+
+    def clear(self) -> None:
+        """Forget all norms."""
+        self._squares.clear()
+
+    def _sums(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> tuple[float, float]:
+        pairs = zip(keys, seen, strict=True)
+        known = [(one.square, self._squares[key]) for key, one in pairs if one.is_used and key in self._squares]
+        return math.fsum(square for square, _ in known), math.fsum(usual for _, usual in known)
