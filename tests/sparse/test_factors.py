@@ -35,7 +35,7 @@ class Alone:
 
     def step(self, *gradients, **options):
         self.regularity.begin_exchange(was_applied=True)
-        assert all([self.add(gradient, key, **options) for key, gradient in enumerate(gradients)])
+        assert all(self.add(gradient, key, **options) for key, gradient in enumerate(gradients))
         self.delayed.finish()
 
 
