@@ -10,7 +10,7 @@
 #define HASH_FACTOR 0x9E37
 
 typedef struct {
-    int64_t rows, columns, sketch, right, factors, rank;
+    int64_t rows, columns, sketch, right, factors, rank, slices, latest;
     char *gradient;
     float *basis;
     uint16_t *carry, *late;
@@ -297,12 +297,14 @@ INLINE void deliver_register(int64_t j, int n, int64_t columns, char *gradient, 
     else put((float *)gradient + j, n, values);
 }
 
-INLINE void deliver_matrix(const Row *m, int is_half, float scale, float rate, const float *left,
+INLINE void deliver_matrix(const Row *m, int is_half, float scale, int64_t spread, const float *left,
                            const float *own_right, const float *right) {
     int64_t columns = m->columns;
     char *gradient = m->gradient;
     for (int64_t i = 0; i < m->rows; i++, gradient += (is_half ? 2 : 4) * columns) {
         uint16_t *carry = m->carry + i * columns, *late = m->late + i * columns;
+        int64_t age = (m->latest + m->slices - ((i + 1) * m->slices - 1) / m->rows) % m->slices;
+        float rate = 1.0f / larger(1, least(spread, m->slices) - age);
         Lanes weights[RANK];
         for (int k = 0; k < RANK; k++) weights[k] = all(left[k * m->rows + i]);
         FOR_REGISTERS(columns, deliver_register(j, n, columns, gradient, is_half, carry, late, weights, own_right, right,
@@ -312,13 +314,13 @@ INLINE void deliver_matrix(const Row *m, int is_half, float scale, float rate, c
 
 /* `right` is scratch memory for RANK rows of the widest matrix. */
 void deliver(const Row *table, int64_t count, int is_half, float scale, uint16_t *sketches, uint16_t *rights,
-             float *factors, float rate, float *right) {
+             float *factors, int64_t spread, float *right) {
     for (const Row *m = table; m < table + count; m++) {
         const float *left = left_of(m, factors), *own_right = own_right_of(m, factors);
         widen(m->rank, m->columns, rights + m->right, right);
         put_on_grid(m->columns, right);
-        if (is_half) deliver_matrix(m, 1, scale, rate, left, own_right, right);
-        else deliver_matrix(m, 0, scale, rate, left, own_right, right);
+        if (is_half) deliver_matrix(m, 1, scale, spread, left, own_right, right);
+        else deliver_matrix(m, 0, scale, spread, left, own_right, right);
         update_basis(m, rights + m->right, *(Square *)(factors + m->factors), right);
     }
 }

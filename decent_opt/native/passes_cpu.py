@@ -27,10 +27,10 @@ def project_(group: Group) -> None:
     _call("project", group.table, len(group.entries), *_arguments(group))
 
 
-def deliver_(group: Group, rate: float) -> None:
+def deliver_(group: Group, spread: int) -> None:
     """Run the third pass."""
     scratch = group.factors.new_empty(MAX_RANK * max(place.columns for place in group.places))
-    _call("deliver", group.table, len(group.entries), *_arguments(group), c_float(rate), _pointer(scratch))
+    _call("deliver", group.table, len(group.entries), *_arguments(group), c_int64(spread), _pointer(scratch))
     torch.autograd.graph.increment_version([entry.gradient for entry in group.entries])
 
 

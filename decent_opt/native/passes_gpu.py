@@ -1,7 +1,7 @@
 """Launchers of `passes_triton.py`. They implement `sparse/passes_reference.py`.
 
 All run on the current stream, and none synchronizes with the host. A group of matrices takes four launches, and
-the slices of a whole model two. Tables are uploaded only when they change.
+the slices of a whole model two.
 """
 
 from __future__ import annotations
@@ -82,12 +82,12 @@ def project_(group: Group) -> None:
         )  # fmt: skip
 
 
-def deliver_(group: Group, rate: float) -> None:
+def deliver_(group: Group, spread: int) -> None:
     """Run the third pass."""
     starts, arguments = _arguments(group)
     with gpu.on(group.factors.device):
         _kernels().deliver[(len(group.entries) + starts.deliver[-1],)](
-            *arguments, group.rights, group.factors, float(rate),
+            *arguments, group.rights, group.factors, spread,
             ROWS=DELIVER_ROWS, COLUMNS=DELIVER_COLUMNS, STEP=DELIVER_STEP, num_warps=DELIVER_WARPS, **_UNFUSED,
         )  # fmt: skip
     torch.autograd.graph.increment_version([entry.gradient for entry in group.entries])
@@ -121,8 +121,9 @@ def _arguments(group: Group) -> tuple[_Starts, tuple[Tensor, int, Tensor, Tensor
         scale = group.loss_scale.to(device, torch.float32, non_blocking=True)
     else:
         scale = gpu.table((float(group.loss_scale),), torch.float32, device)
-    table = gpu.table(group.table + numbers, torch.int64, device)
-    return starts, (table, len(group.entries), group.entries[0].gradient, scale)
+    if group.uploaded is None:
+        group.uploaded = gpu.upload(group.table + numbers, torch.int64, device)
+    return starts, (group.uploaded, len(group.entries), group.entries[0].gradient, scale)
 
 
 @lru_cache(maxsize=4096)

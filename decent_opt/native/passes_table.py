@@ -24,7 +24,11 @@ HASH_FACTOR = 0x9E37
 class Entry(NamedTuple):
     """One matrix, with fewer than 2^31 elements. Its tensors are contiguous, and all but the first aligned to 16 bytes.
 
-    Only the third pass needs the last two.
+    Only the third pass needs the last four.
+
+    Attributes:
+        slices: Into how many its rows are cut, as in `collectives/turns.py`.
+        latest: The index of the slice that has arrived last.
     """
 
     gradient: Tensor  # (rows, columns)
@@ -32,6 +36,8 @@ class Entry(NamedTuple):
     basis: Tensor  # V^T: (MAX_RANK, columns), float32
     carry: Tensor | None = None  # (rows, columns), bfloat16
     late: Tensor | None = None  # the same
+    slices: int = 1
+    latest: int = 0
 
 
 class Place(NamedTuple):
@@ -54,6 +60,7 @@ class Group:
         factors: Each matrix's `GRAMS`, own R^T and L^T, which the second pass leaves for the third. Both
             factors have room for `MAX_RANK` rows.
         table: A row per matrix, which is the `Row` of `passes.c`.
+        uploaded: The GPU kernels' copy of the table. Addresses may change in every step, so it is not cached.
     """
 
     def __init__(self, entries: Sequence[Entry], loss_scale: Tensor | float, sketches: Tensor | None = None) -> None:
@@ -73,6 +80,7 @@ class Group:
         self.rights = like.new_empty(right, dtype=torch.bfloat16)
         self.factors = like.new_empty(factors, dtype=torch.float32)
         self.table = tuple(chain.from_iterable(map(_row, entries, self.places)))
+        self.uploaded: Tensor | None = None
 
     def narrowed(self, entries: dict[int, Entry]) -> Group:
         """Return a group with these entries in place of the matrices at their indices, and with their sketches."""
@@ -103,4 +111,10 @@ def slice_table(slices: Sequence[Slice]) -> tuple[int, ...]:
 
 def _row(entry: Entry, place: Place) -> tuple[int, ...]:
     tensors = entry.gradient, entry.basis, entry.carry, entry.late
-    return *place, entry.rank, *(0 if tensor is None else tensor.data_ptr() for tensor in tensors)
+    return (
+        *place,
+        entry.rank,
+        entry.slices,
+        entry.latest,
+        *(0 if tensor is None else tensor.data_ptr() for tensor in tensors),
+    )

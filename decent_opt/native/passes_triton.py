@@ -26,7 +26,8 @@ HASH_FACTOR = tl.constexpr(passes_table.HASH_FACTOR)
 IS_INTERPRETED = tl.constexpr(triton.knobs.runtime.interpret)
 
 # The fields of a row of the table, the lists of `_Starts`, and a matrix's counters.
-HEIGHT, WIDTH, SKETCH, RIGHT, FACTORS, USED_RANK, GRADIENT, BASIS, CARRY, LATE, FIELDS = map(tl.constexpr, range(11))
+HEIGHT, WIDTH, SKETCH, RIGHT, FACTORS, USED_RANK, SLICES, LATEST = map(tl.constexpr, range(8))
+GRADIENT, BASIS, CARRY, LATE, FIELDS = map(tl.constexpr, range(8, 13))
 SKETCH_STARTS, PROJECT_STARTS, DELIVER_STARTS, COUNTER_STARTS, PARTIAL_STARTS = map(tl.constexpr, range(5))
 DONE, NONZEROS, USED_ROWS, FULL_ROWS, HASH, BY_COLUMN = map(tl.constexpr, range(6))
 
@@ -238,10 +239,10 @@ def _fold_rows(values: tl.tensor) -> tl.tensor:
 # -- the third pass ------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["count"], do_not_specialize_on_alignment=["like", "loss_scale"])
+@triton.jit(do_not_specialize=["count", "spread"], do_not_specialize_on_alignment=["like", "loss_scale"])
 def deliver(
     table: tl.tensor, count: tl.tensor, like: tl.tensor, loss_scale: tl.tensor,
-    rights: tl.tensor, factors: tl.tensor, rate: tl.tensor,
+    rights: tl.tensor, factors: tl.tensor, spread: tl.tensor,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr,
 ) -> None:  # fmt: skip
     """Deliver a tile per program, except that the first `count` programs each update a matrix's basis.
@@ -264,15 +265,15 @@ def deliver(
         row = program // tl.cdiv(columns, COLUMNS) * ROWS
         column = program % tl.cdiv(columns, COLUMNS) * COLUMNS
         if _is_aligned(gradient, columns):
-            _deliver_tile(entry, gradient, right, factors, rate, scale, row, column, ROWS, COLUMNS, STEP, True)
+            _deliver_tile(entry, gradient, right, factors, spread, scale, row, column, ROWS, COLUMNS, STEP, True)
         else:
-            _deliver_tile(entry, gradient, right, factors, rate, scale, row, column, ROWS, COLUMNS, 2, False)
+            _deliver_tile(entry, gradient, right, factors, spread, scale, row, column, ROWS, COLUMNS, 2, False)
 
 
 @triton.jit
 def _deliver_tile(
     entry: tl.tensor, gradient: tl.tensor, right: tl.tensor, factors: tl.tensor,
-    rate: tl.tensor, scale: tl.tensor, first_row: tl.tensor, first_column: tl.tensor,
+    spread: tl.tensor, scale: tl.tensor, first_row: tl.tensor, first_column: tl.tensor,
     ROWS: tl.constexpr, COLUMNS: tl.constexpr, STEP: tl.constexpr, ALIGNED: tl.constexpr,
 ) -> None:  # fmt: skip
     rows, columns, rank = _shape(entry)
@@ -281,6 +282,8 @@ def _deliver_tile(
     late = _matrix(entry, LATE)
     _, own_right, left = _factors_of(entry, factors)
     factor = 1.0 / scale
+    slices = tl.load(entry + SLICES).to(tl.int32)
+    latest = tl.load(entry + LATEST).to(tl.int32)
 
     column = first_column + tl.arange(0, COLUMNS)[None, :]
     own0, own1, own2, own3 = _load_factor(own_right, column, columns, rank)
@@ -297,11 +300,19 @@ def _deliver_tile(
         own = tl.fma(left3, own3, tl.fma(left2, own2, tl.fma(left1, own1, left0 * own0)))
         _store(carry + element, held + tl.fma(values, factor, -own), mask)
 
-        share = _share_of(kept, rate)
+        share = _share_of(kept, _rate(row, rows, slices, latest, spread))
         _store(late + element, kept - share, mask)
         fresh = tl.fma(left3, right3, tl.fma(left2, right2, tl.fma(left1, right1, left0 * right0)))
         tl.debug_barrier()  # The new gradient does not depend on the old one, so another thread may store it.
         _store(gradient + element, (fresh + share) * scale, mask)
+
+
+@triton.jit
+def _rate(row: tl.tensor, rows: tl.tensor, slices: tl.tensor, latest: tl.tensor, spread: tl.tensor) -> tl.tensor:
+    """Return the share of each row's late part that is due."""
+    age = latest - ((row + 1) * slices - 1) // rows
+    shares_left = tl.maximum(tl.minimum(spread, slices) - tl.where(age < 0, age + slices, age), 1)
+    return tl.div_rn(tl.full(row.shape, 1.0, tl.float32), shares_left.to(tl.float32))
 
 
 @triton.jit

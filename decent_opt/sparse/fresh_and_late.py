@@ -1,18 +1,17 @@
 """`sparse` for replicas: a low-rank part of each gradient now, and the rest later in slices.
 
-The buckets of a backward pass wait until it ends. Then, for each matrix G, with a period p and a spread k:
+The buckets of a backward pass wait until it ends. Then, for each matrix G, with a period p:
 
     1. the ranks average the sketch G V, and look whether the step is ordinary                     `look.py`
     2. if not, or if G is masked, they average it whole, and leave what is delayed alone
     3. otherwise they average the factor R, and carry += G - L (own R)^T                           `low_rank.py`
-    4. gradient = L R^T + a late;  late -= a late,  with a = 2 / (k + 1)
+    4. gradient = L R^T + late / k;  late -= late / k,  where a row has k steps until its next slice
     5. one of p slices of the carry is quantized, sent and zeroed                                  `late_transfers.py`
     6. a step later, or two on more than two hosts, late += the mean of those slices
 
 Nothing is stored before the look, so there is nothing to undo. A step waits only for 1 and 3, and vectors and thin
 matrices travel whole with 1. The factors keep the directions of high curvature fresh, in which a delay would make
-training oscillate. Step 4 keeps a slice's burst from inflating Adam's second moment. It has the mean delay and the
-variance of k equal shares, but needs one buffer whatever p and k were before.
+training oscillate. Step 4 keeps a slice's burst from inflating Adam's second moment.
 
 The mean of the carries, the slices in flight and `late` add up to what no step has got yet, without the loss scale. The
 carry is a rank's own, and `late` is bit-identical on all ranks. With p = 1, an ordinary step gets all that is delayed.
@@ -268,7 +267,7 @@ class FreshAndLate:
         self._run(device, self._mean(group.rights))
         # 4.
         with self._computing(device):
-            passes.deliver_(group, 2 / (spread_for(self._period, schedule.is_sharded) + 1))
+            passes.deliver_(group, spread_for(self._period, schedule.is_sharded))
         self._due[device] += (self._delayed[key] for key in keys if key in sliced)
         self._regularity.has_sliced = True
 
@@ -357,7 +356,9 @@ class FreshAndLate:
         if (state := self._delayed.get(key)) is None:
             carry = torch.zeros_like(entry.gradient, dtype=torch.bfloat16)
             state = self._delayed[key] = _Delayed(carry, torch.zeros_like(carry))
-        return entry._replace(carry=state.carry, late=state.late)
+        lag = 1 if self._replicas.transport.size == 2 else 2  # the steps until a slice arrives
+        latest, slices, _ = _turn_of(*state.late.shape, state.turn - lag, self._period)
+        return entry._replace(carry=state.carry, late=state.late, slices=slices, latest=latest)
 
     def _mean(self, flat: Tensor) -> Steps:
         return self._replicas.reduce(flat, [Matrix(0, 1, len(flat))], None)
@@ -398,8 +399,13 @@ def factor_entries(matrices: tuple[Matrix, ...]) -> int:
 
 
 @lru_cache(maxsize=4096)
+def _turn_of(rows: int, columns: int, turn: int, period: int) -> Turn:
+    return Turn(turn, period, may_halve=True).of(Matrix(0, rows, columns))
+
+
+@lru_cache(maxsize=4096)
 def _slice_of(rows: int, columns: int, turn: int, period: int) -> Matrix:
-    return Turn(turn, period, may_halve=True).slice_of(Matrix(0, rows, columns))
+    return _turn_of(rows, columns, turn, period).slice_of(Matrix(0, rows, columns))
 
 
 @lru_cache(maxsize=4096)

@@ -20,7 +20,7 @@ class Passes(Protocol):
 
     def sketch_(self, group: Group) -> None: ...
     def project_(self, group: Group) -> None: ...
-    def deliver_(self, group: Group, rate: float) -> None: ...
+    def deliver_(self, group: Group, spread: int) -> None: ...
     def take_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
     def add_slices_(self, slices: Sequence[Slice], flat: Tensor) -> None: ...
 
@@ -64,7 +64,8 @@ class _SelfTest:
         for rows, columns, rank in ((passes_gpu.PROJECT_ROWS + 3, 24, 4), (19, 37, 2)):
             values = gpu.random(3 * rows + MAX_RANK, columns, device)
             gradient, carry, late = values[MAX_RANK:].chunk(3)
-            entries.append(Entry(gradient.to(self.dtype), rank, values[:MAX_RANK], carry.bfloat16(), late.bfloat16()))
+            tensors = values[:MAX_RANK], carry.bfloat16(), late.bfloat16()
+            entries.append(Entry(gradient.to(self.dtype), rank, *tensors, slices=7, latest=2))
         entries[1].gradient.view(-1)[::5].zero_()
         entries[1].gradient[:, 3].zero_()
         return Group(entries, loss_scale=3.0)
@@ -78,7 +79,7 @@ def _run(passes: Passes, group: Group, means: Group) -> tuple[list[Tensor], list
     passes.project_(group)
     own.append(group.rights.clone())
     group.rights.copy_(means.rights)
-    passes.deliver_(group, rate=2 / 9)
+    passes.deliver_(group, spread=6)
 
     carries = [entry.carry for entry in group.entries if entry.carry is not None]
     lates = [entry.late for entry in group.entries if entry.late is not None]

@@ -48,15 +48,21 @@ def project_(group: Group) -> None:
         views.own_right.copy_(views.right)
 
 
-def deliver_(group: Group, rate: float) -> None:
-    """Apply carry += G - L (own R)^T, overwrite the gradient with (L R^T + rate late) loss scale, and update V."""
+def deliver_(group: Group, spread: int) -> None:
+    """Apply carry += G - L (own R)^T, overwrite the gradient with (L R^T + a share of late) loss scale, and update V.
+
+    A slice's rows of `late` are delivered in `spread` equal shares, or in fewer if their next slice arrives earlier.
+    """
     for entry, views in matrices_of(group):
         assert entry.carry is not None and entry.late is not None
         rest = entry.gradient.float() / group.loss_scale - views.left @ views.own_right.T
         entry.carry.copy_(rest.add_(entry.carry))
 
+        rows = len(entry.late)
+        indices = (torch.arange(1, rows + 1, device=entry.late.device) * entry.slices - 1) // rows
+        shares_left = (min(spread, entry.slices) - (entry.latest - indices) % entry.slices).clamp(min=1)
         # Adding zero turns -0 into 0, so that the sign of a zero in L R^T, which libraries differ in, has no effect.
-        share = entry.late.float().mul_(rate).add_(0.0)
+        share = entry.late.float().mul_(1 / shares_left.float()[:, None]).add_(0.0)
         entry.late.sub_(share)
         fresh = views.left @ low_rank.on_grid(views.right).T
         entry.gradient.copy_(fresh.add_(share).mul_(group.loss_scale))

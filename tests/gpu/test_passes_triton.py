@@ -45,7 +45,7 @@ def test_a_group_takes_four_launches_and_no_synchronization() -> None:
         with counted() as counts:
             passes_gpu.sketch_(group)
             passes_gpu.project_(group)
-            passes_gpu.deliver_(group, 0.5)
+            passes_gpu.deliver_(group, 2)
         assert not counts.syncs
     assert counts.launches == 4
 
@@ -59,14 +59,14 @@ def test_many_programs_give_the_same_bits_in_every_run() -> None:
         for rows, columns in [(2048, 8192), (8200, 2048), *[(256, 256)] * 40, (3001, 1027)]:
             gradient, carry, late = torch.randn(3, rows, columns, generator=generator, device=DEVICE)
             basis = torch.randn(MAX_RANK, columns, generator=generator, device=DEVICE)
-            entries.append(Entry(gradient, MAX_RANK, basis, carry.bfloat16(), late.bfloat16()))
+            entries.append(Entry(gradient, MAX_RANK, basis, carry.bfloat16(), late.bfloat16(), slices=8, latest=3))
         entries[0].gradient[:, ::2] = 0
         return Group(entries, 1.0)
 
     def results(group: Group) -> list[torch.Tensor]:
         passes_gpu.sketch_(group)
         passes_gpu.project_(group)
-        passes_gpu.deliver_(group, 2 / 9)
+        passes_gpu.deliver_(group, 7)
         gradients = torch.cat([entry.gradient.view(-1) for entry in group.entries])
         return [group.sketches, group.rights, gradients, group.counts, *(entry.basis for entry in group.entries)]
 
@@ -82,5 +82,5 @@ def test_many_programs_give_the_same_bits_in_every_run() -> None:
     passes_reference.project_(expected)
     assert_close(first[1], expected.rights)
     expected.rights.copy_(first[1])
-    passes_reference.deliver_(expected, 2 / 9)
+    passes_reference.deliver_(expected, 7)
     assert_same_bits(first[2], torch.cat([entry.gradient.view(-1) for entry in expected.entries]))

@@ -41,7 +41,8 @@ def group_on(device, dtype, loss_scale):
         elif kind == "unused":
             gradient.zero_()
         basis = torch.randn(MAX_RANK, columns, generator=generator).to(device)
-        entries.append(Entry(gradient, rank, basis, carry.to(device, torch.bfloat16), late.to(device, torch.bfloat16)))
+        delayed = carry.to(device, torch.bfloat16), late.to(device, torch.bfloat16)
+        entries.append(Entry(gradient, rank, basis, *delayed, slices=2 * rank, latest=rank - 1))
     return Group(entries, 1.0 if loss_scale == 1 else torch.tensor(loss_scale, device=device))
 
 
@@ -73,10 +74,12 @@ def check_passes(passes, device, dtype, loss_scale):
     assert_close(found.rights, expected.rights)
     found.rights.copy_(expected.rights.mul_(torch.linspace(-2, 2, len(expected.rights))))
     for ours, before in zip(found.entries, group_on(CPU, dtype, loss_scale).entries, strict=True):
-        assert all(torch.equal(getattr(ours, name).cpu(), getattr(before, name)) for name in Entry._fields[::2])
+        assert all(
+            torch.equal(getattr(ours, name).cpu(), getattr(before, name)) for name in ("gradient", "carry", "late")
+        )
 
-    passes.deliver_(found, 2 / 9)
-    passes_reference.deliver_(expected, 2 / 9)
+    passes.deliver_(found, 7)
+    passes_reference.deliver_(expected, 7)
     for ours, theirs in zip(found.entries, expected.entries, strict=True):
         assert_same_bits(ours.gradient, theirs.gradient)
         assert_same_bits(ours.late, theirs.late)

@@ -4,7 +4,7 @@ Each worker i has a carry C_i, and all share a basis V and the late part D. A st
 
     D += the slices that were sent one step ago, or two on more than two workers
     P = an orthonormal basis of mean_i(G_i) V;   Q_i = G_i^T P;   C_i += G_i - P Q_i^T;   V = mean_i(Q_i)
-    result = P V^T + a D;   D -= a D,   with a = 2 / (p + 1)
+    result = P V^T + D / k;   D -= D / k,   where k counts the steps until the next slice of a row arrives
     the next of p slices of rows of mean_i(C_i) is sent, and zeroed in each C_i
 
 With p = 1, the result is the mean gradient plus all that is delayed. A step that is not ordinary gets only the mean
@@ -42,15 +42,23 @@ def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int | None
         rights = gradient.mT @ left
         carries = carries + gradient - left @ rights.mT
         basis = torch.linalg.qr(rights.mean(0)).Q
-        share = 2 / (period + 1) * late
-        late = late - share
-        yield left @ rights.mean(0).T + share
-
         slices = period
         while rows // slices < 2 or rows // slices * columns < 256:  # The codec could not quantize them.
             slices //= 2
+        lag = 1 if workers == 2 else 2
+        share = torch.zeros_like(late)
+        for k in range(1, slices + 1):
+            arrives = _rows_of(turn - lag + k, slices, rows)
+            share[arrives] = late[arrives] / k
+        late = late - share
+        yield left @ rights.mean(0).T + share
+
         is_due = torch.zeros(rows, 1, dtype=torch.bool)
-        is_due[rows * (turn % slices) // slices : rows * (turn % slices + 1) // slices] = True
-        in_flight[step + (1 if workers == 2 else 2)] = carries.mean(0) * is_due
+        is_due[_rows_of(turn, slices, rows)] = True
+        in_flight[step + lag] = carries.mean(0) * is_due
         carries = carries * ~is_due
         turn += 1
+
+
+def _rows_of(turn: int, slices: int, rows: int) -> slice:
+    return slice(rows * (turn % slices) // slices, rows * (turn % slices + 1) // slices)
