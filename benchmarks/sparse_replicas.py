@@ -9,9 +9,10 @@ These runs check the limits in `decent_opt/config/shares.py`. Measuring needs a 
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
+from statistics import fmean
 from unittest import mock
 
 import torch
@@ -20,6 +21,7 @@ from benchmarks import jsonl
 from benchmarks.machine import provenance
 from benchmarks.markdown import markdown
 from benchmarks.usual_rate import Run, baseline_of, compared, measure
+from decent_opt.sparse.regularity import Regularity
 
 RESULTS = jsonl.RESULTS / "sparse_replicas.jsonl"
 
@@ -78,7 +80,23 @@ def measure_missing(runs: Iterable[Run], output: Path) -> None:
     """Append the runs that a file lacks."""
     for run in runs:
         if not jsonl.has(output, asdict(run)):
-            jsonl.append(output, asdict(run) | measure(run) | provenance())
+            jsonl.append(output, asdict(run) | measure_with_outliers(run) | provenance())
+
+
+def measure_with_outliers(run: Run) -> jsonl.Row:
+    """Do a run, and add the shares of its exchanges that were sliced, and whose norm exceeded the limit."""
+    outcomes = []
+
+    def count(
+        regularity: Regularity, was_applied: bool, plain: Callable[..., None] = Regularity.begin_exchange
+    ) -> None:
+        outcomes.append((regularity.has_sliced, regularity.has_outlier))
+        plain(regularity, was_applied)
+
+    with mock.patch.object(Regularity, "begin_exchange", count):
+        row = measure(run)
+    shares = (round(fmean(column), 4) for column in zip(*outcomes, strict=True))
+    return row | dict(zip(("sliced", "outliers"), shares, strict=False))
 
 
 def main() -> None:

@@ -334,7 +334,7 @@ class QuantizedAllReduce:
 
     @untraced
     def average_(self, tensors: Sequence[Tensor], parameters: Sequence[Hashable] = ()) -> None:
-        """Replace each tensor with its mean over the workers. Sparse tensors are averaged exactly.
+        """Replace each tensor with its mean over the workers. COO tensors are averaged exactly.
 
         Args:
             parameters: The parameter of each gradient. Here and below, only m/n blocks and `sparse` need them.
@@ -358,7 +358,7 @@ class QuantizedAllReduce:
                         self._queue.send_if_due()
                 for tensor in tensors:
                     if tensor.is_sparse:
-                        self._average_sparse(tensor)
+                        self._average_coo(tensor)
             self._finish()
 
     @untraced
@@ -549,7 +549,7 @@ class QuantizedAllReduce:
         self.use_device(device)
         self.meter.time_on(device, self.transport)
 
-    def _average_sparse(self, tensor: Tensor) -> None:
+    def _average_coo(self, tensor: Tensor) -> None:
         for level in self.levels:
             # A copy, because ranks that are threads would otherwise see this rank overwrite the tensor.
             parts = level.gather(tensor.coalesce().to("cpu", copy=True))
