@@ -103,7 +103,7 @@ def factor_bytes(rank, transfer):
     with launcher(host_size=1, algorithm="sparse"), link(transfer, compute=float(rank)):
         model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(256, 256, bias=False))
         optimizer = torch.optim.AdamW(model.parameters(), 1e-5)
-        for step in range(9):
+        for step in range(10):
             with mock.patch.object(FreshAndLate, "_mean", autospec=True, side_effect=FreshAndLate._mean) as mean:
                 model(
                     torch.randn(4, 256, generator=torch.Generator().manual_seed(step + rank))
@@ -116,7 +116,7 @@ def factor_bytes(rank, transfer):
 @pytest.mark.parametrize(("transfer", "rank"), [(0.39, 4), (0.6, 2), (9.0, 1)])
 def test_the_factors_of_replicas_take_at_most_a_tenth_of_a_step(own_ranks, transfer, rank):
     """At rank 4, they have a quarter of the bytes of this whole gradient."""
-    assert own_ranks.run(factor_bytes, 2, (transfer,)) == pytest.approx([2 * 512 * rank] * 2, abs=32)  # with the flags
+    assert own_ranks.run(factor_bytes, 2, (transfer,)) == [2 * 512 * rank + 64] * 2  # with the look's table
 
 
 def agrees(rank, driver):

@@ -63,6 +63,7 @@ def slow_steps(run, attachment):
     history = [run.weights()]
     for step, script in enumerate(["l ", "ml ", "l ", "l "]):
         if step == 3 and attachment():
+            assert attachment().state.is_sharded or has_late_slices(run)
             attachment().drain()
         play(run, script, batch=2 * step)
         history.append(run.weights())
@@ -79,7 +80,6 @@ def loses_nothing(rank, driver):
     with launched(driver, algorithm="sparse", tau=0.5, bits=4) as (run, _):
         history = slow_steps(run, lambda: attachment_of(run.model))
         is_sharded = attachment_of(run.model).state.is_sharded
-        has_delayed = is_sharded or has_late_slices(run)
         run.destroy()
         gc.collect()
         assert not any(pool.nbytes for pool in set(pools) - others)
@@ -88,7 +88,6 @@ def loses_nothing(rank, driver):
     assert error < 0.16, error
     moved = (history[3] != history[2])[expected != start].float().mean()
     assert moved == pytest.approx(0.1 if is_sharded else 1, abs=0.03)
-    assert has_delayed
     return history[3]
 
 

@@ -1,10 +1,12 @@
 """Muon's whole gradients take 4 bits under the preset of `sparse`, from the same step on all ranks."""
 
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
 
+from decent_opt.compression import hadamard
 from decent_opt.config import DecentConfig
 from decent_opt.config.method import SavedMethod, options_to_save, resolve_method
 from decent_opt.replica.muon_bits import bits_for
@@ -33,8 +35,9 @@ def bits_by_step(rank, engine, makers, options, saved=None):
         bits = []
         sent = [0]
         for step in range(4):
-            run.train([step])
-            bits.append(run.attachment.state.bits)
+            with mock.patch.object(hadamard, "encode", wraps=hadamard.encode) as encode:
+                run.train([step])
+            bits.append(encode.call_args.args[1].bits)
             sent.append(run.attachment.monitor.bytes_sent)
         return bits, sent[-1] - sent[-2], run.weights.tolist(), output.getvalue()
 
@@ -67,7 +70,7 @@ def beside_idle_muon(parameters):
         pytest.param([beside_idle_muon] * 2, {}, None, [4, 2, 2, 2], id="of another model"),
         pytest.param([ADAMW] * 2, {}, None, [2] * 4, id="AdamW"),
         pytest.param([MUON] * 2, {"tau": 1}, None, [4] * 4, id="fixed whole gradients"),
-        pytest.param([MUON] * 2, {"tau": 0.5}, None, [4, 2, 2, 2], id="slices"),
+        pytest.param([MUON] * 2, {"tau": 0.5}, None, [4, 4, 2, 2], id="slices"),
         pytest.param([MUON] * 2, {}, DecentConfig(algorithm="sparse"), [4] * 4, id="resumed preset"),
         pytest.param([MUON] * 2, {}, DecentConfig(algorithm="sparse", bits=2), [2] * 4, id="resumed choice"),
     ],

@@ -21,6 +21,7 @@ from decent_opt.communication import DistributedTransport
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.sparse import fresh_and_late, low_rank, passes_reference
 from decent_opt.sparse.auto_share import AutoShare
+from tests.helpers.combinations import quick
 from tests.integrations.engines import mesh_of
 from tests.reference.fresh_and_late import averaged_gradients
 from tests.sparse.prescribed import Prescribed, Run, gradient_of, local, sparse, unquantized
@@ -248,7 +249,7 @@ def stays_identical(rank, count, seed):
     return hashlib.sha256(torch.cat(list(tensors)).numpy()).hexdigest()
 
 
-@pytest.mark.parametrize(("size", "count", "seed"), [(2, 2, 0), (2, 2, 1), (3, 3, 2), (4, 2, 3)])
+@pytest.mark.parametrize(("size", "count", "seed"), quick([(2, 2, 1)], [(2, 2, 0), (2, 2, 1), (3, 3, 2), (4, 2, 3)]))
 def test_all_ranks_keep_the_same_bits_and_an_unusual_step_equals_a_whole_one(own_ranks, size, count, seed):
     assert len(set(own_ranks.run(stays_identical, size, (count, seed)))) == 1
 
@@ -280,7 +281,7 @@ def discards(rank, count, event):
 
 
 @pytest.mark.parametrize("event", ["discard", "load", "cleared state", "new optimizer"])
-@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize("count", quick([2], [2, 3]))
 def test_a_discarded_gradient_and_those_of_an_earlier_run_never_arrive(own_ranks, count, event):
     own_ranks.run(discards, count, (count, event))
 

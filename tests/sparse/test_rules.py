@@ -177,7 +177,7 @@ def test_a_skipped_gradient_never_arrives_and_its_owner_sees_an_overflow_at_once
 def skips_large_gradients(rank, engine):
     with sparse(tau=0.25):
         run = Run(engine)
-        run.train([0, 1], factor=1e6)  # from the start, so that it is no spike
+        run.train(range(4), factor=1e6)  # from the start, so that it is no spike
         assert run.backward(2).norm() > 1e5
         run.optimizer.zero_grad()
         assert run.backward(2).norm() < 1e5

@@ -348,6 +348,7 @@ def stall(rank):
     model, _ = hooked(Net(), QuantizedState(timeout=1))
     for step in range(2):
         model(tokens(step)).backward()
+        model.zero_grad()
     if rank == 0:
         with pytest.raises(PeerLost, match="rank 1 did not answer"):
             model(tokens(2)).backward()
