@@ -89,12 +89,12 @@ def test_the_period_reaches_64_only_at_a_low_rate_in_a_long_run() -> None:
     assert period(gbit=100) == period(adapters=1e7, lora_rank=16) == 1
 
 
-def test_slices_overlap_with_the_passes_before_the_last_backward_pass() -> None:
+def test_slices_overlap_with_the_whole_next_step() -> None:
     def waited(accumulation: int) -> float:
         job = replace(TUNING, accumulation=accumulation)
         return step(job, network(0.4), GPU, replace(REPLICATED, period=2)).seconds - job.step
 
-    assert waited(8) < 0.1 < 1.5 < waited(1)  # The slices take 3 s, and one forward pass 1.3 s.
+    assert waited(8) == waited(1) < 0.3  # The slices take 3 s of a step of 4 s.
 
 
 def test_a_long_link_costs_a_few_round_trips_whatever_the_buckets() -> None:
