@@ -315,7 +315,8 @@ FSDP1 = PrivateApi(
     {
         "torch.distributed.algorithms._comm_hooks.default_hooks": ("dist",),
         "torch.distributed.fsdp": _members(
-            "FullyShardedDataParallel()", "_comm_hook _gradient_postdivide_factor _handle compute_device"
+            "FullyShardedDataParallel()",
+            "_comm_hook _gradient_predivide_factor _gradient_postdivide_factor _handle compute_device",
         ),
         "torch.distributed.fsdp._flat_param": (
             "dist",

@@ -160,7 +160,9 @@ class FreshAndLate:
         for key, matrix in matrices:
             bands = _bands(matrix) if key is not None else ()
             self._thin_excess += -matrix.numel if bands else matrix.numel * (key is not None and matrix.quantized)
-            keyed = {(key, index, *band[1:], buffer.device): _view(buffer, band) for index, band in enumerate(bands)}
+            keyed: dict[Hashable, Tensor] = {
+                (key, index, *band[1:], buffer.device): _view(buffer, band) for index, band in enumerate(bands)
+            }
             # A layer that runs twice may be reduced twice in one pass.
             if keyed and self._keys.isdisjoint(keyed):
                 self._keys.update(keyed)
@@ -236,7 +238,7 @@ class FreshAndLate:
         group = Group([self._entry(key, band) for key, band in bands.items()], schedule.loss_scale)
         with self._computing(device):
             passes.sketch_(group)
-            table = look.own_table(group, self._own_flags())
+            table = look.own_table(group, self._own_flags(), [gradient for gradient, _ in whole])
         self._run(device, self._mean(group.sketches), self._mean(table), *self._average_packed(whole))
         flags, seen = look.read(HostCopy(table).read(), self._replicas.ranks)
         is_ordinary = self._judge(flags, keys, seen)

@@ -190,9 +190,12 @@ class Sparse:
             _explain(self._notes, "sums")
         step = self.steps.number
         whole_bits = self._whole_bits(step)
-        bits = (None, None) if is_exact() else (self.config.bits, whole_bits)
         max_rank = self.auto.max_rank if self.auto else MAX_RANK
-        return Schedule(step, period, *bits, self.loss_scale(), max_rank, self.sends_weights, bool(self.auto))
+        scale = self.loss_scale()
+        schedule = Schedule(
+            step, period, self.config.bits, whole_bits, scale, max_rank, self.sends_weights, bool(self.auto)
+        )
+        return schedule._replace(bits=None, whole_bits=None) if is_exact() else schedule
 
     def delayed_of(self, replicas: Replicas) -> FreshAndLate:
         """Return the delayed gradients of an all-reduce."""
