@@ -54,11 +54,18 @@ class Seen(NamedTuple):
     is_masked: bool
 
 
-def own_table(group: Group, flags: Flags) -> Tensor:
-    """Return this rank's table for a group whose first pass has run. This does not wait for a GPU."""
+def own_table(group: Group, flags: Flags, others: Sequence[Tensor] = ()) -> Tensor:
+    """Return this rank's table for a group whose first pass has run. This does not wait for a GPU.
+
+    Args:
+        others: Gradients that are never sliced. If one is not finite, neither are the norms. In fp16, a thin head often
+            overflows alone, and the loss scaler then skips the step.
+    """
     device = group.counts.device
     gradients = [entry.gradient for entry in group.entries]
     norms = torch.stack(torch._foreach_norm(gradients, dtype=wide(gradients[0].dtype))).double() / group.loss_scale
+    if others:
+        norms.add_(torch.stack(torch._foreach_norm(list(others), math.inf)).max() * 0)
     nonzeros, rows, columns, hashes = group.counts.double().unbind(1)
     sizes = gpu.table(tuple(gradient.numel() for gradient in gradients), torch.float64, device)
     marks = (hashes + 1) * (nonzeros < sizes)
@@ -79,10 +86,15 @@ def read(mean: Tensor, ranks: int) -> tuple[Flags, list[Seen]]:
 
 
 class UsualNorms:
-    """The running mean of each matrix's squared norm, which is the same on all ranks."""
+    """The running mean of each matrix's squared norm, which is the same on all ranks.
+
+    It starts again with each norm that is far lower, until one is not. The first may be a spike itself, or include a
+    loss scale that only the first step reveals, and would hide spikes for hundreds of steps.
+    """
 
     def __init__(self) -> None:
         self._squares: dict[Hashable, float] = {}
+        self._confirmed: set[Hashable] = set()
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._squares
@@ -99,14 +111,19 @@ class UsualNorms:
         total, usual = self._sums(keys, seen)
         weight = min(1.0, OUTLIER**2 * usual / total) if total else 1.0
         for key, one in zip(keys, seen, strict=True):
-            if one.square > 0:
-                earlier = self._squares.get(key)
-                square = one.square if earlier is None else _MEMORY * earlier + (1 - _MEMORY) * weight * one.square
-                self._squares[key] = square
+            if one.square == 0:
+                continue
+            earlier = self._squares.get(key)
+            if earlier is not None and (key in self._confirmed or earlier <= OUTLIER**2 * one.square):
+                self._confirmed.add(key)
+                self._squares[key] = _MEMORY * earlier + (1 - _MEMORY) * weight * one.square
+            else:
+                self._squares[key] = one.square
 
     def clear(self) -> None:
         """Forget all norms."""
         self._squares.clear()
+        self._confirmed.clear()
 
     def _sums(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> tuple[float, float]:
         pairs = zip(keys, seen, strict=True)

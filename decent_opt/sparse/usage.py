@@ -32,6 +32,7 @@ class GradientUsage:
         self._stepped_at: dict[Tensor, int] = {}  # for each optimizer's tensor, the exchange that it last applied
         self._discarded: set[int] = set()  # IDs of tensors, since the latest exchange
         self._has_cleared_all = False  # likewise
+        self._has_left_some = False  # whether, at the latest step, another optimizer had gradients to apply
         self._owners: dict[ref[Optimizer], set[int]] = {}  # those that have stepped, with the IDs of their tensors
         self._with_state: set[ref[Optimizer]] = set()
 
@@ -42,8 +43,8 @@ class GradientUsage:
 
     @property
     def has_applied_all(self) -> bool:
-        """Whether a step has applied the gradients of the latest exchange, and none was cleared before it."""
-        return self.has_stepped and not (self._discarded or self._has_cleared_all)
+        """Whether the optimizers have applied the gradients of the latest exchange, and none was cleared before."""
+        return self.has_stepped and not (self._discarded or self._has_cleared_all or self._has_left_some)
 
     def forget_discards(self) -> None:
         """Reset `has_discarded`."""
@@ -72,6 +73,10 @@ class GradientUsage:
         for tensor in tensors:
             self._stepped_at[tensor] = self.exchanged_at
             self._discarded.discard(id(tensor))  # ZeRO-3 clears the gradients that it has copied before it steps.
+        # A script whose optimizers take turns may drop the other's gradients without `zero_grad`.
+        self._has_left_some = len(self._owners) > 1 and any(
+            one.requires_grad and one.grad is not None for one in filter(self.is_pending, self._stepped_at)
+        )
         self.has_stepped = True
         self.may_be_cleared = False
 
