@@ -17,6 +17,7 @@ from decent_opt import Decentralized
 from decent_opt.communication import connect
 from decent_opt.communication.background import Background
 from decent_opt.communication.host_copy import HostCopy, to_device, wait_for_copies
+from decent_opt.exchange.running_sums import Difference, Earlier
 from decent_opt.integrations._internal.fsdp1.backlog import Backlog
 from decent_opt.integrations.ddp_compressed import CompressedState, compressed_hook
 from decent_opt.local_steps import host_gradients
@@ -91,6 +92,19 @@ def exchanges_without_futures():
     torch.zeros(4, device="cuda")
     background.wait()
     assert used.tolist() == [1] * 4
+
+
+def dropped_earlier_mean():
+    """The backward pass makes the copy, and can reuse its memory as soon as the exchange has dropped it."""
+    total = torch.ones(4, device="cuda")
+    difference = Difference(total, [Earlier(slice(4), total.clone())], mean=lambda rows: iter(()), ranks=1)
+    torch.cuda.synchronize()
+    with torch.cuda.stream(torch.cuda.Stream()):
+        list(difference.around(iter(())))
+    del difference
+    torch.zeros(4, device="cuda")
+    torch.cuda.synchronize()
+    assert total.tolist() == [1] * 4
 
 
 def backlog_of_fsdp1():
@@ -174,6 +188,7 @@ SCENARIOS = {
     "decent_opt/communication/host_copy.py": [onebit, copies_of_dropped_tensors],
     "decent_opt/communication/background.py": [ddp_allreduce, exchanges_without_futures],
     "decent_opt/communication/side_stream.py": [sharded_zero3],
+    "decent_opt/exchange/running_sums.py": [dropped_earlier_mean],
     "decent_opt/local_steps/host_gradients.py": [host_sums_of_two_streams, partial(host_sums_of_two_streams, True)],
     "integrations/_internal/ddp/hook_state.py": [compressed_hook_in_bf16],
     "integrations/_internal/deepspeed/gradient_shards.py": [replicated_zero3_in_fp16],

@@ -446,7 +446,8 @@ def sparse_steps(rank: int, repeats: bool) -> Tensor:
                 ranks.append(int(torch.linalg.matrix_rank(model.weight.grad)))
                 if epoch == step == 0:
                     torch.testing.assert_close(flat(model) - before, -0.1 * model.weight.grad.flatten())
-            assert [one == 1 for one in ranks[:4]] == [False, True, False, False]  # Only the second lacks late rows.
+            # Only the first sliced step lacks late rows. Gradients that are averaged twice are never sliced.
+            assert [one == 1 for one in ranks[:4]] == [False, False, not repeats, False], (epoch, ranks)
             if epoch == 0:
                 hvd.join()
                 hvd.broadcast_parameters(model.state_dict(), root_rank=1)
@@ -492,4 +493,4 @@ def fitted_steps(rank: int) -> list[bool]:
 
 
 def test_sparse_measures_the_link_and_all_ranks_change_their_share_together(worlds: Worlds) -> None:
-    assert worlds[2].run(fitted_steps) == [[False] * 7 + [True, False, False]] * 2
+    assert worlds[2].run(fitted_steps) == [[False] * 8 + [True, False]] * 2
