@@ -34,7 +34,8 @@ from decent_opt.communication import DistributedTransport, Transport, votes
 from decent_opt.compression import lossless
 from decent_opt.monitoring.optimizer_events import Order, subscribe
 
-_followers: WeakSet[RunningSums] = WeakSet()  # those whose script zeroes its gradients in place
+_EXCHANGES_BETWEEN_CHECKS = 32  # for zeroed gradients, in a script that has really accumulated
+_followers: WeakSet[RunningSums] = WeakSet()  # those whose script does not always set its gradients to None
 
 
 class Earlier(NamedTuple):
@@ -65,7 +66,7 @@ class RunningSums:
         self._hooks: dict[int, tuple[Tensor, RemovableHandle]] = {}
         self._averaged: dict[int, Tensor] = {}  # to whose gradients no backward pass has added since their exchange
         self._copies: dict[int, Tensor] = {}
-        self._may_be_zero = False
+        self._exchanges_until_check = 1
         self._has_run_backward = False  # since the last exchange. Otherwise the script assigns its gradients.
 
     def has_any(self, parameters: Iterable[Tensor] | None = None) -> bool:
@@ -102,7 +103,7 @@ class RunningSums:
         """Vote again before the next gradients."""
         self.are_on_all_ranks = None
         self.has_accumulated = False
-        self._may_be_zero = True
+        self._exchanges_until_check -= 1
         self._has_run_backward = False
 
     def clear(self) -> None:
@@ -127,20 +128,22 @@ class RunningSums:
         if _gradient_of(self._hooks[key][0]) is None:
             self._forget([key])
         elif key in self._averaged:
-            if self._may_be_zero:
+            if self._exchanges_until_check <= 0:
                 self._forget_if_zero()
             self.has_accumulated |= key in self._averaged
             self._copy(key)
 
     def _forget_if_zero(self) -> None:
         """Notice that the script has zeroed all gradients. This waits for a GPU, so follow `zero_grad` from then on."""
-        self._may_be_zero = False
+        _follow_zero_grad()
+        _followers.add(self)
         gradients = [one for one in map(_gradient_of, list(self._averaged.values())) if one is not None]
         is_capturing = gradients[0].is_cuda and torch.cuda.is_current_stream_capturing()
         if is_capturing or not nn.utils.get_total_norm(gradients, torch.inf):
             self._averaged.clear()
-            _follow_zero_grad()
-            _followers.add(self)
+            self._exchanges_until_check = 1
+        else:
+            self._exchanges_until_check = _EXCHANGES_BETWEEN_CHECKS
 
     def _copy(self, key: int) -> None:
         parameter = self._averaged.pop(key, None)
