@@ -20,6 +20,7 @@ from decent_opt.collectives import memory
 from decent_opt.collectives.memory import MemoryPool
 from decent_opt.communication.host_copy import HostCopy
 from decent_opt.config import DecentConfig
+from decent_opt.launcher import fast_network
 from tests.gpu import frameworks
 from tests.gpu.frameworks import fsdp2, launched, on_hosts, zero
 
@@ -129,6 +130,8 @@ def fresh_machine(nbytes):
         yield
 
 
+# The size of the bandwidth test's messages depends on timing, and can exceed all memory of so small a machine.
+@mock.patch.object(fast_network, "measure_bits_per_gpu", mock.Mock(return_value=1e9))
 def train_with_little_to_spare():
     with fresh_machine(2**30):
         before = torch.cuda.memory_allocated()
