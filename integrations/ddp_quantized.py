@@ -10,6 +10,7 @@ Replicas stay bit-identical. By default the optimizer is untouched, and there is
 # No `from __future__ import annotations` here: register_comm_hook compares the hook's annotations with the classes.
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from functools import partial
 from typing import Any, cast
 from weakref import ref
 
@@ -18,7 +19,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from decent_opt.communication import agreement, connect
+from decent_opt._private_api import END_OF_BACKWARD
+from decent_opt.communication import DistributedTransport, agreement, connect
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig, drop_none
 from decent_opt.config.merge import warn_of_unused_command
@@ -29,6 +31,8 @@ from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.monitoring import Monitor, RoundRecord
 from decent_opt.monitoring.engine_info import DDP
 from decent_opt.monitoring.usage import Usage
+from decent_opt.replica.comparison import ReplicaComparison
+from decent_opt.replica.ddp_ignored import trained_parameters
 
 __all__ = ["QuantizedState", "quantized_hook"]
 
@@ -39,7 +43,7 @@ class QuantizedState:
     Args:
         bits: The bits per gradient element: 2, 3 or 4. By default 4, and 2 with `sparse`.
         model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks. It also
-            lets buckets share their transfers, on a long link and with `sparse`.
+            lets buckets share their transfers, on a long link and with `sparse`, and replicas be compared.
         process_group: The group that the DDP model was built on, if that is not the default group.
         host_size: The number of consecutive ranks that average their gradients exactly before they are quantized.
             "auto" detects the hosts. With 1, or on a single host, all traffic is quantized.
@@ -57,6 +61,7 @@ class QuantizedState:
 
     _last_bucket = -1  # the index of the latest bucket of the step in progress
     _ddp: ref[DistributedDataParallel] | None = None
+    _comparison: ReplicaComparison | None = None
     config: DecentConfig | None = None  # the options of a state that has more than `bits`
 
     def __init__(
@@ -92,6 +97,9 @@ class QuantizedState:
         if isinstance(ddp, DistributedDataParallel):
             self._allreduce.use_device(ddp.device)
             self._ddp = ref(ddp)
+            levels = [one for one in self.allreduce.levels if isinstance(one, DistributedTransport) and one.size > 1]
+            if levels:
+                self._comparison = ReplicaComparison(partial(parameters_to_compare, self._ddp), levels, levels)
         self._is_subgroup = dist.is_initialized() and self._allreduce.size < dist.get_world_size()
 
     @classmethod
@@ -158,7 +166,7 @@ class QuantizedState:
 
     def __getstate__(self) -> dict[str, Any]:
         # DDP keeps the states of its hooks, so copying or pickling the model must work.
-        kept = {name: value for name, value in vars(self).items() if name not in ("monitor", "_ddp")}
+        kept = {name: value for name, value in vars(self).items() if name not in ("monitor", "_ddp", "_comparison")}
         return kept | {"_allreduce": None, "report": self.monitor.report.enabled}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -201,7 +209,17 @@ def average_bucket(state: QuantizedState, bucket: dist.GradBucket, may_defer: bo
     if bucket.is_last():
         # DDP would wait next anyway. Waiting here raises `PeerLost` as itself, and calls sinks on the training thread.
         allreduce.end_step()
+        if state._comparison is not None:
+            state._comparison.after_exchange()
     return result
+
+
+def parameters_to_compare(model: Callable[[], DistributedDataParallel | None]) -> dict[str, Tensor]:
+    """Return the parameters that must be identical on all replicas now, by name."""
+    # A rank that has run out of data in `join` answers the others outside a backward pass, and lags behind them.
+    if (ddp := model()) is None or not END_OF_BACKWARD.is_available() or torch._C._current_graph_task_id() < 0:
+        return {}
+    return trained_parameters(ddp.module)
 
 
 def _checked_config(options: dict[str, Any], process_group: dist.ProcessGroup | None) -> DecentConfig:

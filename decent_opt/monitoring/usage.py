@@ -14,7 +14,7 @@ class Usage(Enum):
     """How the user passes options, so that advice can be typed as it stands."""
 
     KEYWORDS = "{keywords}"
-    HOOK = "QuantizedState({keywords})"
+    HOOK = "QuantizedState(model=model, {keywords})"
     HOROVOD = "quantize_gradients(optimizer, {keywords})"
     TRAINER = "decent_opt={json}"
     CONFIG = "config={json}"

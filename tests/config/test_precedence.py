@@ -329,5 +329,5 @@ def test_advice_names_no_source_that_the_command_would_override() -> None:
     assert Usage.TRAINER.spell(algorithm="sparse") == 'decent_opt={"algorithm": "sparse"}'
     environment.export_options("allreduce")
     assert Usage.TRAINER.spell(algorithm="sparse") == "decent-opt run --config sparse"
-    assert Usage.HOOK.spell(bits=2) == "QuantizedState(bits=2)"  # It ignores the command.
+    assert Usage.HOOK.spell(bits=2) == "QuantizedState(model=model, bits=2)"  # It ignores the command.
     assert Usage.HOROVOD.spell(algorithm="sparse", tau=0.5) == "compression=SparseCompression(tau=0.5)"

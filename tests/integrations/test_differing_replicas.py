@@ -15,6 +15,7 @@ from decent_opt.exchange.attachment import attach
 from decent_opt.integrations._internal.ddp.script_hooks import attach_to_ddp
 from decent_opt.integrations._internal.fsdp.allreduce import compress_as_sharded
 from decent_opt.integrations._internal.fsdp1.adapter import FSDP1Adapter
+from decent_opt.integrations.ddp_quantized import QuantizedState, quantized_hook
 from decent_opt.replica import comparison
 
 pytestmark = pytest.mark.timeout(120)
@@ -27,6 +28,11 @@ def attached(engine):
     if engine == "ddp":
         model = DistributedDataParallel(model)
         return model, attach_to_ddp(model, config)
+    if engine == "hook":
+        model = DistributedDataParallel(model)
+        state = QuantizedState(model=model, host_size=2)
+        model.register_comm_hook(state, quantized_hook)
+        return model, state
     if engine == "fsdp1":
         model = FullyShardedDataParallel(
             model, sharding_strategy=ShardingStrategy.NO_SHARD, device_id=torch.device("cpu")
@@ -52,7 +58,9 @@ def warnings_of_run(rank, engine, does):
     return [call.args[0] % call.args[1:] for call in warning.call_args_list]
 
 
-@pytest.mark.parametrize(("engine", "name"), [("ddp", "2.bias"), ("hsdp", "2.bias"), ("fsdp1", "flat parameter 0")])
+@pytest.mark.parametrize(
+    ("engine", "name"), [("ddp", "2.bias"), ("hook", "2.bias"), ("hsdp", "2.bias"), ("fsdp1", "flat parameter 0")]
+)
 def test_a_checkpoint_on_only_one_host_causes_one_warning(ranks, engine, name):
     assert not any(ranks.run(warnings_of_run, 4, (engine, "")))
     (warning,), _, *others = ranks.run(warnings_of_run, 4, (engine, "loads"))
@@ -61,5 +69,6 @@ def test_a_checkpoint_on_only_one_host_causes_one_warning(ranks, engine, name):
     assert not any(others)
 
 
-def test_a_rank_that_has_run_out_of_data_causes_no_warning(ranks):
-    assert not any(ranks.run(warnings_of_run, 4, ("ddp", "joins")))
+@pytest.mark.parametrize("engine", ["ddp", "hook"])
+def test_a_rank_that_has_run_out_of_data_causes_no_warning(ranks, engine):
+    assert not any(ranks.run(warnings_of_run, 4, (engine, "joins")))

@@ -518,7 +518,7 @@ def test_the_waiting_share_agrees_with_the_clock_at_100_mbit(algorithm: str, tmp
         (ALLREDUCE, Usage.LAUNCHER, 0.3, "try decent-opt run --config sparse,"),
         (ALLREDUCE, Usage.TRAINER, 0.3, 'try decent_opt={"algorithm": "sparse"},'),
         (ALLREDUCE, Usage.DEEPSPEED, 0.3, """try "decent_opt": {"algorithm": "sparse"} in DeepSpeed's config,"""),
-        (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(algorithm="sparse"),'),
+        (Method("allreduce", 2), Usage.HOOK, 0.7, 'try QuantizedState(model=model, algorithm="sparse"),'),
         (ALLREDUCE, Usage.HOROVOD, 0.7, "try compression=SparseCompression(),"),
         (Method("cpd", 0.13), Usage.KEYWORDS, 0.7, 'try algorithm="cpd", period="auto",'),
         (Method("sparse", 1, slices=2), Usage.CONFIG, 0.7, 'try config={"algorithm": "cpd", "period": "auto"},'),

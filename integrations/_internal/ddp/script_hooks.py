@@ -19,7 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._compile import untraced
-from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER, END_OF_BACKWARD
+from decent_opt._private_api import DDP_HOOKS, DDP_PYTHON_REDUCER
 from decent_opt._warnings import warn_for_job
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
@@ -29,12 +29,12 @@ from decent_opt.exchange.attachment import Attachment, Connect, EngineAdapter, M
 from decent_opt.exchange.layout import Layout
 from decent_opt.exchange.replacements import Replacements
 from decent_opt.integrations._internal.ddp.no_sync import is_grad_sync_disabled
-from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, quantized_hook
+from decent_opt.integrations.ddp_quantized import QuantizedState, average_bucket, parameters_to_compare, quantized_hook
 from decent_opt.monitoring import Monitor, announcements
 from decent_opt.monitoring.activity import record_active
 from decent_opt.monitoring.engine_info import DDP, share_in_16_bits
 from decent_opt.monitoring.optimizer_steps import watch_ddp
-from decent_opt.replica.ddp_ignored import is_ddp_ignored, trained_parameters
+from decent_opt.replica.ddp_ignored import is_ddp_ignored
 
 if TYPE_CHECKING:
     from decent_opt.sparse.method import Sparse
@@ -139,10 +139,7 @@ class DDPAdapter(EngineAdapter):
         attachment.step_hooks.set(_slots[self._ddp()], attachment=attachment)
 
     def replicated_parameters(self) -> dict[str, Tensor]:
-        # A rank that has run out of data in `join` answers the others outside a backward pass, and lags behind them.
-        if not END_OF_BACKWARD.is_available() or torch._C._current_graph_task_id() < 0:
-            return {}
-        return trained_parameters(self._ddp().module)
+        return parameters_to_compare(self._ddp)
 
     def prepare_sparse(self, sparse: "Sparse", hooks: Replacements) -> None:
         """Name the parameters now, because a model that starts paused must count its steps before any exchange."""
