@@ -163,7 +163,7 @@ def keep_latest_save(folder: Path, files: SavedFiles, transport: Transport, is_c
             outdated += [f"decent_blocks/*-rank-{rank}.pt", files.random_state.format(rank)]
     moved = gather_results(transport, lambda: _put_away(folder, outdated))
     if ranks := [rank for rank, names in enumerate(moved) if names]:
-        message = "A later save has replaced %s in %s on ranks %s. They were moved to its subfolder %s."
+        message = "The files %s in %s on ranks %s are from an older save, so they were moved to the subfolder %s."
         warn_for_job(logger, message, listed(set[str]().union(*moved)), folder, ranks, _REPLACED)
     if lost := {rank for rank, _ in of_ranks} - current:
         message = "Ranks %s resume without their random states, because those in %s were from another save."

@@ -18,7 +18,7 @@ from decent_opt.monitoring.activity import is_first_rank, is_ray_worker, record_
 
 _ACTIONS = {
     "allreduce": "average their gradients with the {bits}-bit all-reduce",
-    "sparse": "use the sparse exchange at {bits} bits",
+    "sparse": "use the sparse exchange with {bits}-bit slices",
     "blocks": "average their gradients with m/n blocks",
     "onebit": "exchange compressed parameter updates at every step (CPD-SGDM)",
     "cpd": "exchange compressed parameter updates (CPD-SGDM)",

@@ -11,7 +11,7 @@ REASONS = {
     ),
     "restart": (
         "sparse drops the delayed gradients and starts again with whole ones, because the script has replaced or "
-        "loaded an optimizer or the weights. To get slices, let one optimizer keep training each weight."
+        "loaded an optimizer or the weights. Slices return a few steps after the last such change."
     ),
     "outlier": (
         "sparse sends whole gradients in a step whose norm is not finite or far above the usual one, so that the "
