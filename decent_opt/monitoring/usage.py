@@ -14,7 +14,7 @@ class Usage(Enum):
     """How the user passes options, so that advice can be typed as it stands."""
 
     KEYWORDS = "{keywords}"
-    HOOK = "QuantizedState(model=model, {keywords})"
+    HOOK = "QuantizedState({keywords})"  # Hook states that earlier releases pickled contain this value.
     HOROVOD = "quantize_gradients(optimizer, {keywords})"
     TRAINER = "decent_opt={json}"
     CONFIG = "config={json}"
@@ -41,6 +41,8 @@ class Usage(Enum):
         if self is Usage.HOROVOD and options.get("algorithm") == "sparse":
             del options["algorithm"]
             return f"compression=SparseCompression({_keywords(options)})"
+        if self is Usage.HOOK:
+            return self.value.format(keywords=f"model=model, {_keywords(options)}")
         return self.value.format(keywords=_keywords(options), json=json.dumps(options))
 
     def spell_off(self) -> str:
