@@ -42,8 +42,8 @@ class QuantizedState:
 
     Args:
         bits: The bits per gradient element: 2, 3 or 4. By default 4, and 2 with `sparse`.
-        model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks. It also
-            lets buckets share their transfers, on a long link and with `sparse`, and replicas be compared.
+        model: The DDP model. It supplies the process group, and the order of the parameters for m/n blocks. With it,
+            the hook compares the replicas, and buckets share their transfers on a long link and with `sparse`.
         process_group: The group that the DDP model was built on, if that is not the default group.
         host_size: The number of consecutive ranks that average their gradients exactly before they are quantized.
             "auto" detects the hosts. With 1, or on a single host, all traffic is quantized.

@@ -287,7 +287,7 @@ class QuantizedAllReduce:
         self._queue.finish()
 
     def _offer(self, sparse: Sparse, bucket: _Bucket, schedule: Schedule) -> bool:
-        """Return whether `sparse` takes a bucket. A running sum it never delays."""
+        """Return whether `sparse` takes a bucket. It never delays a running sum."""
         from decent_opt.sparse.fresh_and_late import Replicas  # The default method never loads it.
 
         sparse.count(bucket.buffer, bucket.matrices)

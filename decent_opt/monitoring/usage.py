@@ -32,8 +32,9 @@ class Usage(Enum):
 
     def spell(self, **options: object) -> str:
         """Return these options as this user would type them, with the current ones that pasting would replace."""
+        # `--config` overrides all other sources, except for a script's own hook or Horovod call, which ignore it.
         if self not in (Usage.LAUNCHER, Usage.HOOK, Usage.HOROVOD) and has_command_config():
-            return Usage.LAUNCHER.spell(**options)  # It would override the others. Those two ignore it.
+            return Usage.LAUNCHER.spell(**options)
         if self in _REPLACED:
             options = updated_source(_REPLACED[self], options)
         if self is Usage.LAUNCHER and list(options) == ["algorithm"]:
