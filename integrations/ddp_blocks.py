@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from decent_opt._upgrades import with_block_length
 from decent_opt.allreduce.saved_state import check_saved
-from decent_opt.collectives.flatten import in_memory_order
+from decent_opt.collectives.buckets import in_memory_order
 from decent_opt.communication import DistributedTransport, agreement
 from decent_opt.compression.base import wide
 from decent_opt.exchange.allreduce import QuantizedAllReduce

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from decent_opt._private_api import END_OF_BACKWARD
+from decent_opt.collectives.buckets import Bucket, Sums
 from decent_opt.communication import DistributedTransport, agreement, connect
 from decent_opt.compression.tiles import Matrix, matrix_of
 from decent_opt.config import DecentConfig, drop_none
@@ -205,7 +206,8 @@ def average_bucket(state: QuantizedState, bucket: dist.GradBucket, may_defer: bo
         result.set_result(buffer)
     else:
         parameters = bucket.parameters()
-        result = allreduce.start(buffer, _matrices(parameters), parameters, may_defer)
+        matrices = _matrices(parameters)
+        result = allreduce.start(Bucket(buffer, matrices, parameters, Sums(parameters, matrices), overlaps=may_defer))
     if bucket.is_last():
         # DDP would wait next anyway. Waiting here raises `PeerLost` as itself, and calls sinks on the training thread.
         allreduce.end_step()

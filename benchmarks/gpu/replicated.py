@@ -13,6 +13,7 @@ from benchmarks.gpu.kernels import gradient
 from benchmarks.gpu.models import Shapes
 from benchmarks.gpu.timing import DEVICE
 from decent_opt import DecentConfig, Decentralized
+from decent_opt.collectives.buckets import Bucket, Sums
 from decent_opt.communication import DistributedTransport
 from decent_opt.compression.tiles import matrix_of
 from decent_opt.exchange.allreduce import QuantizedAllReduce
@@ -60,7 +61,8 @@ class ReplicatedRank:
         if self._allreduce is not None:
             for bucket, buffer in zip(self._buckets, self._buffers, strict=True):
                 offsets = accumulate(map(Tensor.numel, bucket), initial=0)
-                self._allreduce.start(buffer, list(map(matrix_of, bucket, offsets)), bucket, may_defer=True)
+                matrices = list(map(matrix_of, bucket, offsets))
+                self._allreduce.start(Bucket(buffer, matrices, bucket, Sums(bucket, matrices), overlaps=True))
             self._allreduce.end_step()
         self._clip(self._parameters, 1.0)
         self._optimizer.step()

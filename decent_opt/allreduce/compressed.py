@@ -36,7 +36,7 @@ from torch import Tensor
 
 from decent_opt._private_api import COMPRESSED_GRADIENTS
 from decent_opt.allreduce.saved_state import check_saved
-from decent_opt.collectives.flatten import in_memory_order
+from decent_opt.collectives.buckets import in_memory_order
 from decent_opt.communication import Transport, agreement
 from decent_opt.compression import MT19937, CompressorSpec, Key, Layout, make_compressor
 from decent_opt.compression.base import nan_unless_finite, wide

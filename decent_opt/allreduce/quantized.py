@@ -9,7 +9,7 @@ with one quantization. If hosts have several ranks, an exact reduce-scatter insi
 runs the steps above on its span with its counterparts on the other hosts, and an all-gather inside the host follows.
 
 The codec (`compression/hadamard_reference.py`) is unbiased, so there is no error feedback and no state to save.
-The steps yield their messages instead of sending them, so that the caller (`exchange/allreduce.py`) can combine them.
+The steps yield their messages instead of sending them, so that the caller (`reducer.py`) can combine them.
 """
 
 from __future__ import annotations

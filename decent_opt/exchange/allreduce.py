@@ -1,11 +1,12 @@
-"""The all-reduce of a model's replicas, as the engines call it: blocking, queued or in the background.
+"""The all-reduce of a model's replicas, as the engines call it.
 
-An engine adds the buckets of a backward pass, and then finishes them. This class checks that all ranks have the same
-layout, and passes each bucket to the model's present method:
+An adapter calls `add` for each bucket of a backward pass, and then `finish`. `average_` makes both calls for a list of
+tensors, and `start` makes them in the background. This class checks that all ranks have the same layout, and passes
+each bucket to the `Reducer` of the model's present method:
 
-    allreduce    quantizes it                                                           `allreduce/quantized.py`
-    sparse       lets it wait for `finish`, and sends low-rank factors and a slice      `sparse/fresh_and_late.py`
-    blocks       samples m/n blocks of it                                               `sparsification/allreduce.py`
+    allreduce    quantizes it                                                           `allreduce/reducer.py`
+    sparse       lets it wait for `finish`, and sends low-rank factors and a slice      `sparse/reducer.py`
+    blocks       samples m/n blocks of it                                               `sparsification/reducer.py`
 
 Every integration thus has all three, and a run can change to the method of its checkpoint while it is attached to a
 model. Each method gets only what is new in a gradient that was averaged before (`running_sums.py`). On a long link,
@@ -20,7 +21,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Seq
 from contextlib import contextmanager
 from functools import lru_cache, partial
 from numbers import Integral
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -29,14 +30,15 @@ from torch import Tensor
 from decent_opt._compile import untraced
 from decent_opt._private_api import ALLREDUCE
 from decent_opt.allreduce.quantized import QuantizedReduction
-from decent_opt.collectives.flatten import buckets_of, flattened
+from decent_opt.allreduce.reducer import QuantizedReducer
+from decent_opt.collectives.buckets import Bucket, Reducer, buckets_of
 from decent_opt.collectives.gradient_access import expecting_access
 from decent_opt.collectives.scratch import Scratch
-from decent_opt.collectives.transfers import Steps, TransferQueue, together
+from decent_opt.collectives.transfers import Steps, TransferQueue
 from decent_opt.communication import Traffic, Transport, agreement
 from decent_opt.communication.background import Background
 from decent_opt.communication.survey import measure_round_trip, survey
-from decent_opt.communication.transfer_sizes import bytes_in_flight, transfer_bytes
+from decent_opt.communication.transfer_sizes import bytes_in_flight
 from decent_opt.communication.transport import send_and_receive
 from decent_opt.communication.two_levels import connect_two_levels
 from decent_opt.communication.warm_up import connect_sends
@@ -46,35 +48,17 @@ from decent_opt.config import DecentConfig
 from decent_opt.config.buckets import bytes_of_buckets
 from decent_opt.config.method import ResolvedMethod
 from decent_opt.errors import ConfigError
-from decent_opt.exchange.running_sums import Difference, Earlier, RunningSums
+from decent_opt.exchange.running_sums import Difference, RunningSums
 from decent_opt.exchange.state import ExchangeState
 from decent_opt.monitoring import Monitor
 
 if TYPE_CHECKING:
-    from decent_opt.sparse.fresh_and_late import FreshAndLate, Schedule
-    from decent_opt.sparse.method import Sparse
     from decent_opt.sparsification.allreduce import BlockAllReduce, BufferBlocks
 
 
 logger = logging.getLogger(__name__)
 
 BUCKET_BYTES = 25_000_000
-
-
-class _Bucket(NamedTuple):
-    """A flat buffer of gradients, and what the ranks have agreed on for it.
-
-    Attributes:
-        keys: The parameter of each matrix.
-        earlier: The means of earlier exchanges that the gradients include.
-        schedule: That of `sparse`, if it is the method.
-    """
-
-    buffer: Tensor
-    matrices: tuple[Matrix, ...]
-    keys: Sequence[Hashable]
-    earlier: list[Earlier]
-    schedule: Schedule | None
 
 
 class QuantizedAllReduce:
@@ -137,7 +121,9 @@ class QuantizedAllReduce:
         self._devices: set[torch.device] = set()
         self._peers = [peer for peer in range(transport.size) if peer != transport.rank]
         self._queue = TransferQueue(lambda: transport, self.meter, self._measure_bytes_in_flight())
-        self._delayed: FreshAndLate | None = None  # which has taken the latest bucket that waits
+        self._whole = QuantizedReducer(
+            self._quantized, self._queue, transport, self.meter, self._scratch, partial(_bits_of, state)
+        )
         self._deferred: Tensor | None = None  # the latest buffer that `start` has left unfinished
 
     @classmethod
@@ -223,220 +209,67 @@ class QuantizedAllReduce:
     @property
     def combines(self) -> bool:
         """Whether buckets share their transfers, because the link is long or `sparse` may slice them."""
-        may_slice = self._sparse is not None and self._sparse.config.slices > 1
-        return may_slice or (self._queue.in_flight > 0 and self.blocks is None)
+        return self._reducer.combines
 
     @property
     def is_busy(self) -> bool:
         """Whether a reduction waits for `finish`. The answer is the same on all ranks."""
-        return self._queue.is_busy or (self._delayed is not None and self._delayed.is_busy)
+        return self._reducer.is_busy
 
-    # -- a bucket's way ------------------------------------------------------------------------------------------
-
-    def _bucket(
-        self,
-        buffer: Tensor,
-        matrices: Sequence[Matrix],
-        keys: Sequence[Hashable],
-        sums: tuple[Sequence[Hashable], Sequence[Matrix], float] | None,
-    ) -> _Bucket:
-        """Take the votes for a bucket. Collective, and in program order.
-
-        Args:
-            sums: If the buffer holds whole `.grad`s and no new gradients: their tensors, their places and their factor.
-        """
-        earlier = []
-        if sums is not None and self.transport.size > 1 and not (self.state.lossless and self._sparse is None):
-            tensors, places, factor = sums
-            spans = (slice(place.offset, place.offset + place.numel) for place in places)
-            earlier = self.running_sums.take(tensors, spans, factor)
-        return _Bucket(buffer.detach(), tuple(matrices), keys, earlier, self._schedule(keys, bool(earlier)))
-
-    def _add(
-        self, bucket: _Bucket, is_queued: bool, then: Callable[[], object] | None = None, copied_bytes: int = 0
-    ) -> None:
-        """Begin a bucket's reduction. `TransferQueue.then` documents the last two arguments."""
-        buffer, matrices, keys, earlier, schedule = bucket
-        self._check_layout(matrices, buffer.dtype, buffer.device)
-        self.meter.costs.has_gradients = True
-        difference = Difference(buffer, earlier, self._exact_mean, self.size)
-        is_waiting = False
-        if self.blocks is not None:
-            self._queue.add(difference.subtract(), 0, buffer.device)
-            self._queue.finish()
-            self._average_blocks(self.blocks, buffer, matrices, keys)
-            difference.add()
-        else:
-            bits = None if self.state.is_exact else self.bits
-            parts = self._quantized.partitions(matrices, self.bits, buffer.dtype, buffer.device)
-            self.meter.costs.gradient_bytes += sum(part.numel for part in parts) * buffer.itemsize
-            if schedule is not None and self._sparse is not None:
-                is_waiting = self._offer(self._sparse, bucket, schedule)
-                bits = schedule.whole_bits
-            if earlier:
-                steps = difference.around(self._reduction(buffer, matrices, bits))
-                self._queue.add(steps, len(buffer) * self.bits // 8, buffer.device)
-            elif not is_waiting:
-                self._quantize(buffer, matrices, bits, is_queued)
-        if then is not None:
-            (self._delayed if is_waiting and self._delayed is not None else self._queue).then(then, copied_bytes)
-
-    def _finish(self) -> None:
-        if self._delayed is not None:
-            self._delayed.finish()
-        self._queue.finish()
-
-    def _offer(self, sparse: Sparse, bucket: _Bucket, schedule: Schedule) -> bool:
-        """Return whether `sparse` takes a bucket. It never delays a running sum."""
-        from decent_opt.sparse.fresh_and_late import Replicas  # The default method never loads it.
-
-        sparse.count(bucket.buffer, bucket.matrices)
-        self._delayed = sparse.delayed_of(Replicas(self._reduction, self._queue, self.transport, self.size, self.meter))
-        self._delayed.free_link()
-        keys = [None if key in sparse.dense_keys else key for key in bucket.keys]
-        matrices = list(zip(keys, bucket.matrices, strict=True))
-        return not bucket.earlier and self._delayed.add(bucket.buffer, matrices, schedule)
-
-    def _quantize(self, buffer: Tensor, matrices: tuple[Matrix, ...], bits: int | None, is_queued: bool) -> None:
-        """Run the default method, at once unless it `is_queued`."""
-        is_exact = bits is None
-        for part in self._quantized.partitions(matrices, bits or self.bits, buffer.dtype, buffer.device):
-            if is_queued:
-                numel = max(span.stop - span.start for span in part.spans)
-                nbytes = numel * buffer.itemsize if bits is None else numel * bits // 8
-                self._queue.add(self._quantized.steps(buffer, part, is_exact, _new_bytes), nbytes, buffer.device)
-            else:
-                for sends, receives in self._quantized.steps(buffer, part, is_exact, self._scratch.take):
-                    self.meter.send_and_receive(self.transport, dict(sends), dict(receives))
-            self.meter.costs.message_bytes += 0 if is_exact else part.layout.nbytes
-
-    def _exact_mean(self, vector: Tensor) -> Steps:
-        return self._reduction(vector, [Matrix(0, 1, len(vector))], None)
-
-    def _reduction(self, buffer: Tensor, matrices: Sequence[Matrix], bits: int | None) -> Steps:
-        parts = self._quantized.partitions(tuple(matrices), bits or self.bits, buffer.dtype, buffer.device)
-        return together(self._quantized.steps(buffer, part, bits is None, _new_bytes) for part in parts)
-
-    def _average_blocks(
-        self, blocks: BlockAllReduce, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable]
-    ) -> None:
-        gradients = [buffer.narrow(0, matrix.offset, matrix.numel) for matrix in matrices]
-        by_index = dict(zip(self.index(parameters), gradients, strict=True))
-        ends = [0, *(matrix.offset + matrix.numel for matrix in matrices)]
-        has_gaps = ends != [*(matrix.offset for matrix in matrices), len(buffer)]
-        with self.timer.span("transfer"):
-            self.meter.costs.traffic.include(blocks.average_(by_index, None if has_gaps else buffer))
-        self.meter.costs.gradient_bytes += (
-            sum(gradient.nbytes for gradient in gradients) * self.transport.size // self.size
-        )
-
-    # -- entry points --------------------------------------------------------------------------------------------
+    # -- an exchange ---------------------------------------------------------------------------------------------
 
     @untraced
+    def add(self, bucket: Bucket) -> None:
+        """Begin to average a bucket. This call, a later one or `finish` completes it, all on one stream."""
+        with self._blocking():
+            self._prepare(bucket)()
+
+    @untraced
+    def finish(self) -> None:
+        """Complete all buckets."""
+        with self._blocking():
+            self._reducer.finish()
+
+    @untraced
+    @torch.no_grad()
     def average_(self, tensors: Sequence[Tensor], parameters: Sequence[Hashable] = ()) -> None:
         """Replace each tensor with its mean over the workers. COO tensors are averaged exactly.
 
         Args:
-            parameters: The parameter of each gradient. Here and below, only m/n blocks and `sparse` need them.
+            parameters: The parameter of each gradient. Only m/n blocks and `sparse` need them.
         """
-        self.average_groups_([(tensors, parameters)])
-
-    @torch.no_grad()
-    def average_groups_(self, groups: Sequence[tuple[Sequence[Tensor], Sequence[Hashable]]]) -> None:
-        """Run `average_` for several pairs of its arguments, which on a long link share their transfers."""
         if self.size == 1:
             return
+        keys = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
+        dense = [tensor for tensor in tensors if not tensor.is_sparse]
         with self._blocking():
-            for tensors, parameters in groups:
-                parameter_of = dict(zip(tensors, parameters or range(len(tensors)), strict=True))
-                for members in buckets_of([t for t in tensors if not t.is_sparse], self.bucket_bytes):
-                    buffer, matrices, copy_back = flattened(members)
-                    keys = [parameter_of[tensor] for tensor in members]
-                    bucket = self._bucket(buffer, matrices, keys, (keys, matrices, 1.0))
-                    self._add(bucket, self.combines, copy_back, buffer.nbytes)
-                    if self._queue.in_flight == 0:
-                        self._queue.send_if_due()
-                for tensor in tensors:
-                    if tensor.is_sparse:
-                        self._average_coo(tensor)
-            self._finish()
+            for bucket in buckets_of(dense, [keys[tensor] for tensor in dense], self.bucket_bytes):
+                self._prepare(bucket)()
+            self._reducer.finish()
+            for tensor in tensors:
+                if tensor.is_sparse:
+                    self._average_coo(tensor)
 
     @untraced
-    def average_flat_(
-        self,
-        buffer: Tensor,
-        matrices: Sequence[Matrix],
-        parameters: Sequence[Hashable] = (),
-        accumulator: tuple[Tensor, float] | None = None,
-    ) -> None:
-        """Replace the matrices in a contiguous one-dimensional buffer with their means over the workers.
+    def start(self, bucket: Bucket) -> torch.futures.Future[Tensor]:
+        """Run `add` and `finish` in the background, after earlier buckets. The future's value is the buffer.
 
-        Gaps between the matrices must be padding, because they may be averaged inside a host.
-
-        Args:
-            accumulator: If the buffer has no new gradient but the whole `.grad` of a tensor times a factor, those two.
+        If the bucket `overlaps`, its future may stay incomplete until `wait`, so that later ones can share a transfer.
         """
-        if self.size > 1:
-            with self._blocking():
-                sums = None if accumulator is None else (accumulator[:1], [Matrix(0, 1, len(buffer))], accumulator[1])
-                self._add(self._bucket(buffer, matrices, parameters, sums), self.combines)
-                self._finish()
-
-    @untraced
-    def skip_buffer(self) -> None:
-        """Stand in for `average_flat_` if this rank's shard is empty, because `sparse` may ask all shards to vote."""
-        if self.size > 1:
-            self._schedule((), False)
-
-    @untraced
-    def enqueue_(
-        self,
-        buffer: Tensor,
-        matrices: Sequence[Matrix],
-        parameters: Sequence[Hashable],
-        then: Callable[[], object],
-        is_copy: bool = False,
-    ) -> None:
-        """Begin `average_flat_`. This call, a later one or `finish`, on one stream, completes it and calls `then`."""
-        with self._blocking():
-            self._add(self._bucket(buffer, matrices, parameters, None), True, then, buffer.nbytes if is_copy else 0)
-            self._queue.send_if_due()
-
-    @untraced
-    def finish(self) -> None:
-        """Complete what `enqueue_` has begun."""
-        with self._blocking():
-            self._finish()
-
-    @untraced
-    def start(
-        self, buffer: Tensor, matrices: Sequence[Matrix], parameters: Sequence[Hashable] = (), may_defer: bool = False
-    ) -> torch.futures.Future[Tensor]:
-        """Run `average_flat_` in the background, after those started earlier. The future's value is the buffer.
-
-        Args:
-            may_defer: Whether the future may stay incomplete until `wait`, so that later buffers can share a transfer.
-        """
-        is_deferred = may_defer and self.combines
+        reducer = self._reducer
+        buffer = bucket.buffer
+        is_deferred = bucket.overlaps and reducer.combines
         if self._deferred is not None and self._deferred.device != buffer.device:
             self._finish_deferred()
         self._deferred = buffer if is_deferred else None
-        bucket = self._bucket(buffer, matrices, parameters, (parameters, matrices, 1.0))
-        average = partial(self._add, bucket, self.combines)
-        send = self._queue.send_if_due if is_deferred else self._finish
+        add = self._prepare(bucket._replace(overlaps=is_deferred))
 
         def exchange() -> None:
-            average()
-            send()
+            add()
+            if not is_deferred:
+                reducer.finish()
 
         return self._background.run(exchange, buffer, finishes=not is_deferred)
-
-    def fills_transfer(self, waiting: int, total: int, remaining: int) -> bool:
-        """Return whether enough of a pass's buckets wait for `average_groups_`. The arguments count their elements."""
-        if self._sparse is not None and self._sparse.period > 1:
-            return False
-        size = self.bits / 8 * self.transport.size / self.size
-        return waiting * size >= transfer_bytes(self._queue.in_flight, total * size, remaining * size)
 
     def wait(self) -> None:
         """Wait for everything that was started. With NCCL, only the current stream waits.
@@ -448,9 +281,15 @@ class QuantizedAllReduce:
             self._finish_deferred()
             self._background.wait()
 
+    def end_exchange(self) -> None:
+        """Let the method start what overlaps with the next step. All buckets must be complete."""
+        if self.size > 1:
+            self._reducer.end_exchange()
+
     def end_step(self) -> None:
-        """Emit a record of the traffic between workers since the last call. Traffic inside a host is not counted."""
+        """Wait, end the exchange, and emit a record of the traffic between workers, without that inside a host."""
         self.wait()
+        self.end_exchange()
         costs = self.meter.costs
         if self.running_sums.has_accumulated:
             self.monitor.report.count_accumulation()
@@ -499,7 +338,6 @@ class QuantizedAllReduce:
         self.monitor.report.finish()
         self._background.close()
         self._queue.clear()
-        self._delayed = None
         self._scratch.clear()
         self._indices.clear()
         self.running_sums.clear()
@@ -519,8 +357,43 @@ class QuantizedAllReduce:
         return [self.transport] if self.intra_node is None else [self.intra_node, self.transport]
 
     @property
-    def _sparse(self) -> Sparse | None:
-        return self.state.sparse if self.transport.size > 1 else None
+    def _reducer(self) -> Reducer:
+        """That of the present method. The default method loads neither of the others."""
+        state = self.state
+        if state.blocks is not None:
+            from decent_opt.sparsification.reducer import BlockReducer
+
+            return BlockReducer(state.blocks, self._queue, self.meter, self.index, self.size // self.transport.size)
+        if state.sparse is not None and self.transport.size > 1:
+            from decent_opt.sparse.fresh_and_late import Replicas
+            from decent_opt.sparse.reducer import SlicingReducer
+
+            replicas = Replicas(self._whole.steps, self._queue, self.transport, self.size, self.meter)
+            return SlicingReducer(state.sparse, self._whole, replicas, self.levels, lambda: state.is_exact)
+        return self._whole
+
+    def _prepare(self, bucket: Bucket) -> Callable[[], None]:
+        """Take a bucket's votes in program order, and return what begins its reduction."""
+        bucket = bucket._replace(buffer=bucket.buffer.detach(), matrices=tuple(bucket.matrices))
+        buffer = bucket.buffer
+        around = None
+        is_lossy = self.transport.size > 1 and not (self.state.lossless and self.state.sparse is None)
+        if bucket.sums is not None and is_lossy and (earlier := self.running_sums.take(bucket.sums)):
+            around = Difference(buffer, earlier, self._exact_mean, self.size).around
+        reduce = self._reducer.prepare(bucket, around)
+
+        def begin() -> None:
+            if self.size > 1 and bucket.matrices:
+                self._check_layout(bucket.matrices, buffer.dtype, buffer.device)
+                self.meter.costs.has_gradients = True
+                reduce()
+            elif bucket.then is not None:
+                bucket.then()
+
+        return begin
+
+    def _exact_mean(self, vector: Tensor) -> Steps:
+        return self._whole.steps(vector, [Matrix(0, 1, len(vector))], None)
 
     def _measure_bytes_in_flight(self) -> float:
         if not self._peers:
@@ -532,13 +405,8 @@ class QuantizedAllReduce:
 
     def _finish_deferred(self) -> None:
         if self._deferred is not None:
-            self._background.run(self._finish, self._deferred)
+            self._background.run(self._reducer.finish, self._deferred)
             self._deferred = None
-
-    def _schedule(self, keys: Sequence[Hashable], are_sums: bool) -> Schedule | None:
-        if self._sparse is None:
-            return None
-        return self._sparse.schedule(keys, self.levels, lambda: self.state.is_exact, are_sums)
 
     def _compare_layout(self, matrices: tuple[Matrix, ...], dtype: torch.dtype, device: torch.device) -> None:
         """Check that all ranks have this layout and the same method. Called once per layout."""
@@ -572,8 +440,8 @@ def method_fingerprint(config: DecentConfig) -> dict[str, str]:
     return {name: str(getattr(config, name)) for name in names}
 
 
-def _new_bytes(like: Tensor, nbytes: int) -> Tensor:
-    return like.new_empty(nbytes, dtype=torch.uint8)
+def _bits_of(state: ExchangeState) -> int | None:
+    return None if state.is_exact else state.bits
 
 
 def _make_blocks(

@@ -366,6 +366,8 @@ class Attachment:
         self.complete_gradients()
         self._backward_passes = 0
         if self.sharded.active:
+            if self._allreduce is not None:
+                self._allreduce.end_exchange()
             self.sharded.end_step(self.device)
         elif self._allreduce is not None:
             self._allreduce.end_step()

@@ -16,7 +16,7 @@ waits for the vote, whose result it knows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 from weakref import WeakSet, ref
@@ -28,7 +28,7 @@ from torch.utils.hooks import RemovableHandle, unserializable_hook
 
 from decent_opt._compile import untraced
 from decent_opt._patching import once
-from decent_opt.collectives.flatten import in_memory_order
+from decent_opt.collectives.buckets import Sums, in_memory_order
 from decent_opt.collectives.transfers import Steps
 from decent_opt.communication import DistributedTransport, Transport, votes
 from decent_opt.compression import lossless
@@ -75,13 +75,9 @@ class RunningSums:
         gradients = (_gradient_of(self._averaged.get(key)) for key in keys)
         return bool(self._copies) or (self._has_run_backward and any(one is not None for one in gradients))
 
-    def take(self, parameters: Sequence[Hashable], spans: Iterable[slice], scale: float = 1.0) -> list[Earlier]:
-        """Return the earlier means of gradients that are about to be averaged, or none. Collective.
-
-        Args:
-            parameters: The keys of the gradients. Only tensors can have an earlier mean.
-            scale: The factor by which the engine has multiplied the gradients.
-        """
+    def take(self, sums: Sums) -> list[Earlier]:
+        """Return the earlier means of gradients that are about to be averaged, or none. Collective."""
+        parameters, places, factor = sums
         if not (parameters and all(isinstance(parameter, Tensor) for parameter in parameters)):
             return []
         if self.are_on_all_ranks is None:
@@ -95,8 +91,9 @@ class RunningSums:
             self._watch(parameter)
         if not self.are_on_all_ranks:
             return []
-        if scale != 1:
-            copies = [None if copy is None else copy.mul_(scale) for copy in copies]
+        if factor != 1:
+            copies = [None if copy is None else copy.mul_(factor) for copy in copies]
+        spans = (slice(place.offset, place.offset + place.numel) for place in places)
         return list(map(Earlier, spans, copies))
 
     def end_exchange(self) -> None:
@@ -184,14 +181,14 @@ class Difference:
 
     def around(self, reduction: Steps) -> Steps:
         """Run a reduction of the buffer on the difference."""
-        yield from self.subtract()
+        yield from self._subtract()
         yield from reduction
-        self.add()
+        for total, values in self._pairs:
+            total.add_(values)
+        self._pairs = []
 
-    def subtract(self) -> Steps:
+    def _subtract(self) -> Steps:
         """Subtract each earlier mean that all ranks share, unless that would enlarge the gradients."""
-        if not self._earlier:
-            return
         # A row has the four 16-bit words of a checksum, their squares, and |x|^2 - |x - B|^2.
         rows = self._buffer.new_zeros(len(self._earlier), 9, dtype=torch.float64)
         own = {}
@@ -213,12 +210,6 @@ class Difference:
         for index, (total, values) in own.items():
             total.sub_(values.masked_fill_(is_ignored[index], 0))
         self._pairs = list(own.values())
-
-    def add(self) -> None:
-        """Add back what `subtract` has subtracted."""
-        while self._pairs:
-            total, values = self._pairs.pop()
-            total.add_(values)
 
 
 def _gradient_of(parameter: Tensor | None) -> Tensor | None:

@@ -140,8 +140,6 @@ class ExchangeState:
         """Emit a record of the traffic between workers since the last call."""
         self.steps.settle()  # so that the record is not added to a step that this rank has skipped
         self.step += 1
-        if self.sparse is not None:
-            self.sparse.send_slices()
         costs = self.meter.end_step()
         if not (self.has_replicas or self.is_sharded):
             return
@@ -150,7 +148,6 @@ class ExchangeState:
         report = self.monitor.report
         if self.blocks is not None:
             self.blocks.warn_of_traffic(record)
-            self.blocks.end_step()
             report.end_exchange(Method("blocks", 32 * self.blocks.tau))
             return
         report.add_wait(costs.control_seconds)

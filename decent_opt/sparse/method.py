@@ -203,13 +203,8 @@ class Sparse:
             self._replicas[key] = FreshAndLate(replicas, self.regularity, partial(_explain, self._notes))
         return self._replicas[key]
 
-    def send_slices(self) -> None:
-        """Start the transfers that overlap with the next step. Collective."""
-        for replicas in self._replicas.values():
-            replicas.send_slices()
-
     def wait_for_slices(self) -> None:
-        """Wait until those transfers have ended."""
+        """Wait until no slice is in flight."""
         for replicas in list(self._replicas.values()):
             replicas.transfers.wait()
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from decent_opt.collectives.flatten import in_memory_order
+from decent_opt.collectives.buckets import in_memory_order
 from decent_opt.collectives.scratch import batched
 from decent_opt.compression.public_copy import PROBE, Segment, publish_
 from decent_opt.errors import ConfigError

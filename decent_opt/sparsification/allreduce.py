@@ -183,9 +183,9 @@ class BlockAllReduce:
         return traffic
 
     def warn_of_traffic(self, record: RoundRecord) -> None:
-        """Warn if the first step after the warm-up has sent as much as an all-reduce. Call it before `end_step`."""
+        """Warn if the first step after the warm-up has sent as much as an all-reduce. Call it after `end_step`."""
         sent = sum(record.bytes_sent.values())
-        if self.steps == self.config.warmup_steps and sent >= record.allreduce_bytes > 0 and self._logs:
+        if self.steps == self.config.warmup_steps + 1 and sent >= record.allreduce_bytes > 0 and self._logs:
             logger.warning(
                 "m/n blocks with tau=%g save no traffic on %d workers: they send %d bytes per step, and an all-reduce "
                 "%d. Lower tau, or use plain DDP.",

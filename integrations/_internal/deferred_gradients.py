@@ -28,6 +28,7 @@ from torch.utils.module_tracker import ModuleTracker
 from decent_opt._debug import debug
 from decent_opt.allreduce.sharded import fast_path
 from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
+from decent_opt.collectives.buckets import Bucket, Sums
 from decent_opt.compression.tiles import Matrix
 from decent_opt.exchange.allreduce import QuantizedAllReduce
 from decent_opt.exchange.attachment import Attachment
@@ -190,13 +191,13 @@ def all_reduce_(
     runs: Sequence[Mapping[Matrix, Hashable]],
     defer: Defer | None,
     is_sum: bool,
-    accumulator: tuple[Tensor, float] | None = None,
+    sums: Sums | None = None,
 ) -> None:
     """Replace a unit's gradients with their mean or their sum over the replicas.
 
     Args:
         runs: The matrices in the buffer, with their parameters. Only padding lies between those of one run.
-        accumulator: As in `average_flat_`.
+        sums: As in `Bucket`.
     """
     result = Result(buffer) if defer is None else defer(buffer)
 
@@ -206,10 +207,10 @@ def all_reduce_(
         result.arrive()
 
     if defer is not None and len(runs) == 1 and allreduce.combines:
-        allreduce.enqueue_(result.values, list(runs[0]), list(runs[0].values()), complete, is_copy=True)
+        keys = list(runs[0].values())
+        allreduce.add(Bucket(result.values, list(runs[0]), keys, then=complete, is_copy=True, overlaps=True))
         return
-    if not runs:
-        allreduce.skip_buffer()
-    for run in runs:
-        allreduce.average_flat_(result.values, list(run), list(run.values()), accumulator)
+    for run in runs or [{}]:
+        allreduce.add(Bucket(result.values, list(run), list(run.values()), sums))
+    allreduce.finish()
     complete()

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from decent_opt import Disagreement
+from decent_opt.collectives.buckets import Bucket
 from decent_opt.communication import connect
 from decent_opt.compression.tiles import Matrix
 from decent_opt.exchange.allreduce import QuantizedAllReduce
@@ -81,7 +82,9 @@ def test_elements_that_are_zero_on_all_ranks_stay_zero(workers, bits):
 
 def average_with_gaps(rank):
     buffer = torch.full((1000,), float(rank))
-    QuantizedAllReduce(connect()).average_flat_(buffer, [Matrix(500, 1, 100), Matrix(10, 1, 20)])
+    allreduce = QuantizedAllReduce(connect())
+    allreduce.add(Bucket(buffer, [Matrix(500, 1, 100), Matrix(10, 1, 20)]))
+    allreduce.finish()
     return buffer
 
 

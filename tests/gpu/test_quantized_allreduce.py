@@ -13,6 +13,7 @@ from emulated_gpu.kernels import triton
 from torch.utils.checkpoint import checkpoint
 
 from decent_opt import QuantizedState, decentralize, quantized_hook
+from decent_opt.collectives.buckets import Bucket
 from decent_opt.communication.background import Background
 from decent_opt.communication.distributed import DistributedTransport
 from decent_opt.compression import hadamard
@@ -88,7 +89,7 @@ def average_buckets(counts):
         for step in range(allreduce.transport.size + 1):  # Each step uploads the table of one more share.
             buffer = gradient(matrices, dist.get_rank()).cuda()
             with counted() as work:
-                assert allreduce.start(buffer, matrices).wait() is buffer
+                assert allreduce.start(Bucket(buffer, matrices)).wait() is buffer
             mean = buffer.cpu()  # The future alone must order this.
             assert not (step and work.syncs), work.syncs
         launches.append(work.launches)
@@ -132,7 +133,7 @@ def post_three_buckets():
 
     with mock.patch.object(DistributedTransport, "post", record):
         for buffer in buffers:
-            allreduce.start(buffer, matrices)
+            allreduce.start(Bucket(buffer, matrices))
     assert len(received) == 9
     # The all-gather inside the host receives into the bucket.
     assert len({tensor.untyped_storage().data_ptr() for tensor in received + buffers}) == len(buffers) + 1
@@ -149,7 +150,7 @@ def time_steps():
     buffer = gradient(matrices).cuda()
     for step in range(12):
         with counted() as work:
-            allreduce.start(buffer, matrices)
+            allreduce.start(Bucket(buffer, matrices))
             allreduce.end_step()
         assert not (step and work.syncs), work.syncs
         if step == 8:

@@ -146,14 +146,14 @@ def overlaps(rank: int) -> bool:
     train(model, optimizer, rank, range(1))
     done = threading.Event()
     seen = []
-    original = QuantizedAllReduce.average_groups_
+    original = QuantizedAllReduce.add
 
-    def average_(self: QuantizedAllReduce, *args: Any) -> None:
+    def add(self: QuantizedAllReduce, *args: Any) -> None:
         original(self, *args)
         done.set()
 
     model.first.weight.register_hook(lambda _: seen.append(done.wait(20)))
-    with mock.patch.object(QuantizedAllReduce, "average_groups_", average_):
+    with mock.patch.object(QuantizedAllReduce, "add", add):
         train(model, optimizer, rank, range(1))
     return seen == [True]
 

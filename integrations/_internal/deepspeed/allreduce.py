@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent_opt.collectives.buckets import Bucket
 from decent_opt.collectives.scratch import batched
 from decent_opt.communication import Transport
 from decent_opt.compression.tiles import Matrix, matrices_of_slice
@@ -176,11 +177,7 @@ class AllReduceEngine(IdenticalReplicas):
             _sum_if_asked(self.engine, self.allreduce, [flat])
             torch._foreach_copy_(gradients, staged)
 
-        if self.allreduce.combines:
-            self.allreduce.enqueue_(flat, matrices, keys, copy_back, is_copy=True)
-        else:
-            self.allreduce.average_flat_(flat, matrices, keys)
-            copy_back()
+        self.allreduce.add(Bucket(flat, matrices, keys, then=copy_back, is_copy=True))
 
 
 class _Stage0Adapter(DeepSpeedAdapter):

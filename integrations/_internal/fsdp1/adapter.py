@@ -27,6 +27,8 @@ from decent_opt._patching import once, patch, replaced
 from decent_opt._private_api import FSDP1, FSDP1_HYBRID
 from decent_opt.allreduce.sharded.fast_path import Sources
 from decent_opt.allreduce.sharded.layout import BufferLayout, LayoutCache
+from decent_opt.collectives.buckets import Sums
+from decent_opt.compression.tiles import Matrix
 from decent_opt.config import DecentConfig
 from decent_opt.config.switches import raise_if_required
 from decent_opt.exchange.attachment import Attachment, EngineAdapter, attach, attachment_of
@@ -326,8 +328,10 @@ class FSDP1Adapter(EngineAdapter):
             return
         # FSDP1 divides by itself. With NO_SHARD, it reduces the sum of all backward passes so far.
         handle = unit._handle
-        accumulator = None if handle.uses_sharded_strategy else (handle.flat_param, 1 / unit._gradient_predivide_factor)
-        all_reduce_(self._attachment.allreduce, gradient, [matrices_in(handle, gradient)], defer, True, accumulator)
+        sums = None
+        if not handle.uses_sharded_strategy:
+            sums = Sums([handle.flat_param], [Matrix(0, 1, len(gradient))], 1 / unit._gradient_predivide_factor)
+        all_reduce_(self._attachment.allreduce, gradient, [matrices_in(handle, gradient)], defer, True, sums)
 
 
 def _accumulate(unit: Any, values: Tensor) -> None:

@@ -14,7 +14,6 @@ they average the step's gradients with Horovod's own all-reduce.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
 from concurrent.futures import Future, wait
 from contextlib import nullcontext
 from functools import partial
@@ -22,6 +21,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decent_opt.collectives.buckets import buckets_of
 from decent_opt.collectives.scratch import batched
 from decent_opt.communication import agreement
 from decent_opt.communication.message_thread import MessageThread
@@ -78,12 +78,10 @@ class Reducer:
         self._allreduce: QuantizedAllReduce | None = None
         self._connection: HorovodTransport | None = None
         self._buckets: list[list[str]] = []
-        self._elements: dict[str, int] = {}  # of each bucket, by its first name
         # The step in progress, which belongs to the thread until all futures are done.
         self._name = ""
         self._ready: dict[str, Tensor | None] = {}
         self._remaining: deque[list[str]] = deque()
-        self._waiting: list[list[str]] = []  # complete buckets, which share the next transfer
         self._has_joined_rank = False
         self._exact_bytes = 0
         self._has_failed = False
@@ -160,18 +158,12 @@ class Reducer:
                 return
             self._allreduce = self._connect()
         while self._remaining and all(member in self._ready for member in self._remaining[0]):
-            self._waiting.append(self._remaining.popleft())
-            counts = map(self._count_elements, (self._waiting, self._buckets, self._remaining))
-            if not self._remaining or self._allreduce.fills_transfer(*counts):
-                self._average_waiting(self._allreduce)
-
-    def _average_waiting(self, allreduce: QuantizedAllReduce) -> None:
-        buckets = [[name for name in bucket if self._ready[name] is not None] for bucket in self._waiting]
-        self._waiting = []
-        allreduce.average_groups_([(self._gradients(names), [self.parameters[n] for n in names]) for names in buckets])
-
-    def _count_elements(self, buckets: Iterable[list[str]]) -> int:
-        return sum(self._elements[bucket[0]] for bucket in buckets)
+            names = [name for name in self._remaining.popleft() if self._ready[name] is not None]
+            keys = [self.parameters[name] for name in names]
+            for bucket in buckets_of(self._gradients(names), keys, self.bucket_bytes, self._allreduce.combines):
+                self._allreduce.add(bucket)
+        if is_last:
+            self._allreduce.finish()
 
     def _begin_step(self) -> None:
         wait_for_all_slices()  # Those of another reducer may travel under this step's name.
@@ -194,7 +186,6 @@ class Reducer:
         if self._allreduce is not None:
             self._allreduce.running_sums.are_on_all_ranks = share_without_sums == 0
         self._remaining = deque(self._buckets)
-        self._waiting = []
 
     def _connect(self) -> QuantizedAllReduce:
         """Compare the ranks' settings, form the buckets, and return the all-reduce. This is a collective."""
@@ -206,7 +197,6 @@ class Reducer:
             fingerprint.update(describe(self.parameters))
         order = transport.gather(list(self._ready) if transport.rank == 0 else [])[0]
         self._buckets = list(batched(order, lambda name: self.parameters[name].nbytes, self.bucket_bytes))
-        self._elements = {names[0]: sum(self.parameters[name].numel() for name in names) for names in self._buckets}
         self._remaining = deque(self._buckets)
         self._connection = transport
         allreduce = QuantizedAllReduce.from_config(self.config, split_by_host(transport, self.host_size), self.monitor)

@@ -24,6 +24,7 @@ from torch import Tensor
 from decent_opt._patching import replaced
 from decent_opt._private_api import MEGATRON, check_instance
 from decent_opt.allreduce.sharded.group import shard_group
+from decent_opt.collectives.buckets import Bucket as FlatBucket
 from decent_opt.communication.gather import gather_in_group
 from decent_opt.communication.side_stream import SideWork
 from decent_opt.config import DecentConfig
@@ -257,8 +258,8 @@ class MegatronAdapter(EngineAdapter):
             if op == dist.ReduceOp.SUM:
                 gradients.mul_(allreduce.size)
 
-        reduce = partial(allreduce.enqueue_, gradients, list(matrices), list(matrices.values()), scale)
-        SideWork(_STREAM, gradients.device, reduce)
+        added = FlatBucket(gradients, list(matrices), list(matrices.values()), then=scale, overlaps=True)
+        SideWork(_STREAM, gradients.device, partial(allreduce.add, added))
         unfinished = _Unfinished(gradients.device, allreduce.finish)
         if options.get("async_op") or self._is_finishing or not self._overlaps:
             return unfinished
