@@ -236,9 +236,9 @@ def clipping_too_early(rank: int) -> Tensor:
     return flat(model) - flat(net())
 
 
-def with_shared_parameters(rank: int) -> Tensor:
+def with_shared_parameters(rank: int, compression: type = hvd.Compression.none) -> Tensor:
     model = net()
-    optimizers = [hvd.DistributedOptimizer(sgd(model), model.named_parameters(prefix)) for prefix in "ab"]
+    optimizers = [hvd.DistributedOptimizer(sgd(model), model.named_parameters(name), compression) for name in "ab"]
     for step in range(3):
         model.zero_grad()
         backward(model, rank, step)
@@ -272,10 +272,16 @@ def launched(rank: int, script: Callable[[int], Tensor]) -> Tensor:
         return script(rank)
 
 
-@pytest.mark.parametrize("script", [clipping_too_early, with_shared_parameters, with_equal_names])
+@pytest.mark.parametrize("script", [clipping_too_early, with_equal_names])
 def test_the_exchange_does_not_race_where_horovods_does_not(worlds: Worlds, script: Callable[[int], Tensor]) -> None:
     plain = common(worlds[2].run(script))
     assert error_of(common(worlds[2].run(launched, script)), plain) < 2e-3  # The precision of fp16.
+
+
+def test_optimizers_that_share_parameters_get_the_mean(worlds: Worlds) -> None:
+    # Without compression, Horovod runs both all-reduces in place, and they race with each other.
+    plain = common(worlds[2].run(with_shared_parameters, hvd.Compression.fp16))
+    assert error_of(common(worlds[2].run(launched, with_shared_parameters)), plain) < 2e-3
 
 
 def patched_after_init(rank: int) -> bool:
