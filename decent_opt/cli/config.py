@@ -89,7 +89,7 @@ def check(
 
 def _main_options(config: DecentConfig) -> dict[str, Any]:
     """Return the options that are set and those that define the method. They are a configuration of the same run."""
-    main = _MAIN_OPTIONS["sparse" if config.is_sparse else config.algorithm]
+    main = _MAIN_OPTIONS["sparse" if config.has_sparse_method else config.algorithm]
     names = config.model_fields_set | (set() if config.lossless else main)
     return {"algorithm": config.algorithm, **config.model_dump(mode="json", include=names, exclude_none=True)}
 

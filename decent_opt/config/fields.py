@@ -145,7 +145,7 @@ class DecentConfig(OptionSchema):
         return self.algorithm == "blocks" and self.estimator != "cyclic"
 
     @property
-    def is_sparse(self) -> bool:
+    def has_sparse_method(self) -> bool:
         """Whether gradients travel as cyclic blocks, or only a share of the weights moves in a step."""
         return self.estimator == "cyclic" or self.weight_share != 1
 
@@ -156,8 +156,8 @@ class DecentConfig(OptionSchema):
 
     @property
     def has_schedule(self) -> bool:
-        """Whether the quantized collectives send different things in different steps: if sparse, or in a warm-up."""
-        return self.is_sparse or (self.algorithm == "allreduce" and self.warmup_steps > 0)
+        """Whether the quantized collectives differ between steps: under `sparse`, or in a warm-up."""
+        return self.has_sparse_method or (self.algorithm == "allreduce" and self.warmup_steps > 0)
 
     @property
     def slices(self) -> int:

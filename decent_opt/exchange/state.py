@@ -64,7 +64,7 @@ class ExchangeState:
     @property
     def method(self) -> str:
         """The method and its rate, as in the records."""
-        if self.sparse is not None and self.sparse.config.is_sparse:
+        if self.sparse is not None and self.sparse.config.has_sparse_method:
             bits = "lossless=True" if self.lossless else f"bits={self.bits}"
             return f"sparse:tau={1 / self.sparse.period:g},{bits},weight_share={self.sparse.weight_share:g}"
         if self.lossless:
@@ -152,7 +152,7 @@ class ExchangeState:
             return
         report.add_wait(costs.control_seconds)
         method = Method("allreduce", self.bits, is_lossless=self.lossless)
-        if self.sparse is not None and self.sparse.config.is_sparse:
+        if self.sparse is not None and self.sparse.config.has_sparse_method:
             bits = self._bits / self.sparse.period if self.sparse.period > 1 else self.bits
             method = replace(method, algorithm="sparse", bits=bits, slices=self.sparse.period)
             method = replace(method, weight_share=self.sparse.share, adapts=bool(self.sparse.auto))

@@ -336,7 +336,7 @@ def _may_stay_plain(attachment: Attachment) -> bool:
     """Return False if the user or a checkpoint has named a method, or if the layout is not the script's own."""
     config = attachment.config
     has_default_bits = (
-        not (config.lossless or config.is_sparse) and config.bits == DecentConfig.model_fields["bits"].default
+        not (config.lossless or config.has_sparse_method) and config.bits == DecentConfig.model_fields["bits"].default
     )
     return _is_default.get() and config.keeps_sharding and has_default_bits
 

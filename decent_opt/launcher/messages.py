@@ -86,7 +86,7 @@ def tell_replaced(
         print_rank0(f"{what} trains unchanged, because there is only one process. Start several, as torchrun does.")
         return
     rest = [f"left alone: {', '.join(left_alone)}"] if left_alone else []
-    name = "sparse" if config.is_sparse else (running or config).algorithm
+    name = "sparse" if config.has_sparse_method else (running or config).algorithm
     announcements.introduced_by_launcher(resolve_method(config).reason)
     if is_first_rank():
         line = announcements.with_details(f"{what}: {among} ranks {describe_method(name, config)}", *rest)

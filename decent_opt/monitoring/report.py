@@ -120,7 +120,7 @@ class RunReport:
                 own["bits"] = config.bits
             if "tau" in own and config.weight_share == FIXED_SHARES["weight_share"]:
                 del own["weight_share"]
-        self._sparse_options = own if config.is_sparse else {}
+        self._sparse_options = own if config.has_sparse_method else {}
 
     def connect(self, network: Network) -> None:
         """Set the workers, at the start and whenever they or the method change. The next step prints them."""

@@ -116,7 +116,7 @@ def describe(config: DecentConfig) -> str:
         return "lossless all-reduce"
     if config.tau == "auto":
         return f"sparse, {config.bits} bits"
-    if config.is_sparse:
+    if config.has_sparse_method:
         return f"sparse, tau={1 / config.slices:.2g}, {config.bits} bits"
     if config.algorithm == "allreduce":
         return f"{config.bits}-bit all-reduce"

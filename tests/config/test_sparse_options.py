@@ -104,7 +104,7 @@ def test_the_options_that_0_6_stored_for_sparse_get_its_name() -> None:
 def test_an_older_pickle_is_not_sparse() -> None:
     config = DecentConfig(algorithm="blocks")
     del vars(config)["weight_share"]
-    assert not pickle.loads(pickle.dumps(config)).is_sparse
+    assert not pickle.loads(pickle.dumps(config)).has_sparse_method
 
 
 def test_config_check_spells_out_the_preset() -> None:

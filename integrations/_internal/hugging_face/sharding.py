@@ -53,7 +53,7 @@ _is_preparing = ContextVar("is_preparing", default=False)
 def options_for_shard_groups(source: Source, model: object = None) -> DecentConfig | None:
     """Return the options of a new run if it needs one replica per shard group, and None if it keeps its sharding."""
     config = merge(source)
-    is_asked = _process.within_hosts and not config.is_sparse
+    is_asked = _process.within_hosts and not config.has_sparse_method
     return config if is_asked or not config.keeps_sharding or has_shard_groups(model) else None
 
 
