@@ -57,8 +57,8 @@ def highest_rank(share: float, relative_rate: float) -> int:
 def spread_for(slices: int, is_sharded: bool) -> int:
     """Return over how many steps replicas apply a slice. The shards of a model have delayed it already.
 
-    A burst raises Adam's second moment, and the smoothing lowers it. With three quarters of the period, the two cancel
-    if the gradients have little noise. A whole period acts like a higher learning rate, and oscillates sooner.
+    A burst raises Adam's second moment, and smoothing lowers it. With three quarters of the period, a model with little
+    noise learns about as fast as with DDP. A whole period acts like a higher learning rate, and oscillates sooner.
     """
     return 2 if is_sharded else max(2, 3 * slices // 4)
 
