@@ -36,6 +36,7 @@ from decent_opt._version import __version__
 from decent_opt.communication.hosts import host_name, ranks_by_name
 from decent_opt.communication.keepalive import keep_connections_alive
 from decent_opt.communication.lanes import connecting_lanes
+from decent_opt.communication.nccl_channels import set_channels_per_peer
 from decent_opt.communication.network_interface import (
     default_variable,
     loopback_identity,
@@ -119,7 +120,7 @@ def new_group(
     limit = timedelta(seconds=patience(timeout))
     arguments: dict[str, Any] = {"timeout": limit, "group_desc": GROUP_DESCRIPTION}
     if torch_groups.BackendConfig(backends).get_device_backend_map().get("cuda") in _NCCL_BACKENDS:
-        arguments |= _nccl_arguments(process_group, limit, channels)
+        arguments |= _nccl_arguments(process_group, limit, channels, len(members))
     is_local = share_loopback(note.get("loopback", "") for note in notes)
     hosts = list(ranks_by_name([note["host"] for note in notes]).values())
     launched = [int(note["local_ranks"]) for note in notes if note["local_ranks"].isdecimal()]
@@ -223,10 +224,13 @@ def _backends(process_group: dist.ProcessGroup | None, cpu_only: bool) -> str:
     return dist.Backend(",".join(["cpu:gloo", *(f"{device}:{name}" for device, name in by_device.items())]))
 
 
-def _nccl_arguments(process_group: dist.ProcessGroup | None, limit: timedelta, channels: int) -> dict[str, Any]:
+def _nccl_arguments(
+    process_group: dist.ProcessGroup | None, limit: timedelta, channels: int, ranks: int
+) -> dict[str, Any]:
     """Return the arguments that limit the memory of a new NCCL communicator and select its device."""
     options: Any = dist.ProcessGroupNCCL.Options()
     options.config.max_ctas = channels
+    set_channels_per_peer(options.config, ranks)
     options._timeout = limit  # torch warns if it differs from the group's
     # NCCL2 connects at once, and would guess the device from the rank. Earlier backends connect at the first use on
     # that tensor's device, and naming one would make them connect communicators that are never used.

@@ -87,7 +87,7 @@ def _ports_by_driver(root: Path) -> list[list[Port]]:
 
 def _obstacles(ports: list[Port], root: Path) -> Iterator[str]:
     """Yield the files and variables that keep NCCL from using any of these ports, which are all EFA or all not."""
-    net, source = _setting("NCCL_NET", root)
+    net, source = nccl_setting("NCCL_NET", root)
     if net.lower() == "socket":
         yield f"NCCL_NET={net} is set in {source}. Remove it."
     active = [port for port in ports if port.state == "ACTIVE"]
@@ -101,16 +101,16 @@ def _obstacles(ports: list[Port], root: Path) -> Iterator[str]:
     if ports[0].kind != "EFA":
         yield from _verbs_obstacles(active, root)
         return
-    plugins, source = _setting("NCCL_NET_PLUGIN", root)
+    plugins, source = nccl_setting("NCCL_NET_PLUGIN", root)
     if plugins.lower() == "none":
         yield f"EFA needs a plugin, but NCCL_NET_PLUGIN={plugins} is set in {source}. Remove it."
 
 
 def _verbs_obstacles(active: list[Port], root: Path) -> Iterator[str]:
-    disabled, source = _setting("NCCL_IB_DISABLE", root)
+    disabled, source = nccl_setting("NCCL_IB_DISABLE", root)
     if _is_nonzero(disabled):
         yield f"NCCL_IB_DISABLE={disabled} is set in {source}. Remove it."
-    chosen, source = _setting("NCCL_IB_HCA", root)
+    chosen, source = nccl_setting("NCCL_IB_HCA", root)
     if chosen and active and not any(nccl_selects(chosen, port.adapter, port.number) for port in active):
         yield f"NCCL_IB_HCA={chosen} in {source} selects no active port. Set it to {active[0].adapter}, or remove it."
 
@@ -126,7 +126,7 @@ def _library_obstacles(ports: list[Port], root: Path) -> Iterator[str]:
             f"libibverbs does not list {active[0]}. Install its provider (ibverbs-providers on Debian and Ubuntu), "
             "and give a container this adapter's device in /dev/infiniband."
         )
-    plugins, _ = _setting("NCCL_NET_PLUGIN", root)
+    plugins, _ = nccl_setting("NCCL_NET_PLUGIN", root)
     if ports[0].kind != "EFA" or plugins.lower() == "none":
         return
     # The variable holds file names or their suffixes.
@@ -138,7 +138,7 @@ def _library_obstacles(ports: list[Port], root: Path) -> Iterator[str]:
         )
 
 
-def _setting(name: str, root: Path) -> tuple[str, str]:
+def nccl_setting(name: str, root: Path) -> tuple[str, str]:
     """Return the value of one of NCCL's variables and where it is set. The environment overrides NCCL's files."""
     if name in os.environ:
         return os.environ[name], "the environment"

@@ -76,7 +76,8 @@ def report(device: torch.device) -> bool:
             return {name: str(values[ranks[0]]) for name, ranks in hosts.items()}
 
         unused_rdma = by_host(host_checks.rdma_warning())
-        for text, names in _grouped(unused_rdma).items():
+        sockets = by_host(host_checks.socket_advice() if has_nccl and len(hosts) > 1 else "")
+        for text, names in (*_grouped(unused_rdma).items(), *_grouped(sockets).items()):
             if text:
                 _print(transport, f"On {names}: {text}\n")
         _row(transport, "hosts", f"{len(hosts)}, with {transport.size} ranks over {dist.get_backend()}")

@@ -13,6 +13,7 @@ import socket
 from collections import Counter
 from dataclasses import dataclass
 from importlib.metadata import PackageNotFoundError, version
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -30,10 +31,11 @@ from decent_opt.communication.network_interface import (
     nccl_interfaces,
     own_address,
 )
-from decent_opt.communication.rdma import rdma_obstacles, rdma_ports
+from decent_opt.communication.rdma import nccl_may_use_rdma, nccl_setting, rdma_obstacles, rdma_ports
 from decent_opt.native import build
 from decent_opt.testing import run_ranks
 
+_MBIT_FOR_SOCKET_THREADS = 25_000
 # Distribution -> the oldest version that this package is tested with, as in pyproject.toml.
 REQUIRED: dict[str, tuple[int, ...]] = {
     "torch": (2, 8),
@@ -127,6 +129,18 @@ def rdma_warning() -> str:
     """Return a warning if this host has an RDMA adapter that NCCL would not use, and otherwise ""."""
     obstacles = "".join(f"\n  * {text}" for text in rdma_obstacles())
     return obstacles and f"NCCL would not use the RDMA adapter, which would beat any compression.{obstacles}"
+
+
+def socket_advice() -> str:
+    """Return advice if NCCL would drive a fast interface of this host with its default sockets, and otherwise ""."""
+    speeds = interface_speeds()
+    mbit = max(speeds.get(name or "", 0) for name in nccl_interfaces() or [gloo_interface()])
+    if mbit < _MBIT_FOR_SOCKET_THREADS or nccl_may_use_rdma() or nccl_setting("NCCL_SOCKET_NTHREADS", Path("/"))[0]:
+        return ""
+    return (
+        f"NCCL's default sockets may not fill {mbit / 1000:g} Gbit/s. Set NCCL_SOCKET_NTHREADS=4 and "
+        "NCCL_NSOCKS_PERTHREAD=4 on all hosts, and run this check again."
+    )
 
 
 def compiled_code() -> Finding:
