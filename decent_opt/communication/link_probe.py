@@ -11,7 +11,7 @@ import torch
 
 from decent_opt.communication.bandwidth_test import synchronize
 from decent_opt.communication.transport import Transport, send_and_receive
-from decent_opt.config.shares import HIDDEN_SHARE
+from decent_opt.config.shares import CODEC_SHARE, HIDDEN_SHARE
 
 type MaxOverRanks = Callable[[list[float]], list[float]]
 """Returns the elementwise maximum over all ranks that measure together. Collective."""
@@ -110,18 +110,22 @@ class LinkProbe:
                 return LinkTimes(latency, transfer * nbytes / size)
 
 
-def slices_for(compute: float, whole: float, late: float, most: int, current: int | None = None) -> int:
+def slices_for(
+    compute: float, whole: float, late: float, most: int, current: int | None = None, codec: float = 0.0
+) -> int:
     """Return the p of `sparse` that suits the link, up to `most`.
 
     Args:
         compute: The seconds that a step computes.
         whole: The seconds that a whole gradient takes to send.
         late: Those that as many bytes take on the path of the slices, which may be slower or faster.
+        codec: Those that a whole gradient takes to encode and decode. They never start a delay on a fast link.
     """
     hidden = HIDDEN_SHARE * compute
     if most == 1 or not hidden or rung(whole / hidden, most, current) == 1:
         return 1
-    slices = max(2, min(most, rung(late / hidden, most, current)))
+    need = max(late / hidden, codec / (CODEC_SHARE * compute))
+    slices = max(2, min(most, rung(need, most, current)))
     return slices if late / slices <= max(whole, compute) else 1  # The step would wait longer than it does without.
 
 

@@ -1,7 +1,8 @@
 """The rules by which `sparse` chooses p = 1 / tau, the rank and `weight_share`. A run and the planner follow them.
 
-p is the smallest power of two whose gradients the link hides, but no more than training tolerates. Delay is harmful if
-the weights change much in the meantime, so that limit falls with rate / rms: the learning rate relative to the weights.
+p is the smallest power of two whose slices the link hides and the codec handles quickly, but no more than training
+tolerates. Delay is harmful if the weights change much in the meantime, so that limit falls with rate / rms: the
+learning rate relative to the weights.
 The rate is on Adam's scale (`replica/known_updates.py`), and the RMS is that of the trained weights
 (`replica/weight_size.py`). An optimizer whose step is unknown gets no delay.
 `benchmarks/sparse_shares.py` and `benchmarks/sparse_replicas.py` have the runs behind these constants.
@@ -14,20 +15,21 @@ FIXED_SHARES = {"tau": 0.5, "weight_share": 0.1}  # Each applies if only the oth
 MOST_SLICES = 16
 MOST_SLICES_OF_REPLICAS = 64
 HIDDEN_SHARE = 0.25  # of a step's compute time. The weights need the link too, and the forward pass hides no gradient.
+CODEC_SHARE = 0.03  # of a step's compute time. Nothing hides the codec, which runs on the same device.
 MAX_RANK = 4  # of the factors of replicas. The kernels in `native/` are written for this value.
 WAITED_SHARE = 0.1  # of a step's compute time, in which the link should carry the factors of replicas
-STEPS_PER_SLICE = 4  # What is delayed when a run ends is lost, and any step may be its last.
+STEPS_PER_SLICE = 4  # A run lags by about p / 2 steps, which must be a small part of it.
 LARGEST_DELAY = 0.024  # p times rate / rms
 HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
 HIGHEST_RATE_OF_LOW_RANKS = 0.0015  # At 0.0022, rank 1 cost distilgpt2 another 1.4%.
 
 
 def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
-    """Return the largest p that suits a run after so many steps. It is 1 if the relative rate is NaN."""
+    """Return the largest p that suits a run of so many steps. It is 1 if the relative rate is NaN."""
     if not relative_rate <= highest_rate(is_sharded):
         return 1
     slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
-    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < _earliest_step(slices, is_sharded)):
+    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < STEPS_PER_SLICE * slices):
         slices //= 2
     return slices
 
@@ -75,8 +77,3 @@ def owner_spread_for(slices: int) -> float:
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)
-
-
-def _earliest_step(slices: int, is_sharded: bool) -> int:
-    """The spread doubles the delay of replicas."""
-    return STEPS_PER_SLICE * (slices if is_sharded else 2 * (slices - 1))

@@ -28,6 +28,7 @@ class Measurement:
         step: The costs of the step in progress.
         total: The costs of all completed steps.
         timed: The costs of the steps whose duration is representative.
+        latest: The costs of each of the latest steps. Until one is timed, the last of the first steps stands in.
         steady: The costs of the timed steps, without those that block only at the start of a run.
         compared_seconds: The shorter of the step times that `--compare` has measured, or infinity without it.
         is_steady: Whether later steps will wait as long as the last one did.
@@ -63,7 +64,7 @@ class Measurement:
         self._plain_bytes_per_step = 0  # according to the last round
         self._step_ended: float | None = None  # None if the step in progress is not timed
         self._covered_steps = 0  # those whose plain all-reduce is counted
-        self.compute_seconds: deque[float] = deque(maxlen=16)  # of the latest steps
+        self.latest: deque[Costs] = deque(maxlen=16)
         self._unrecorded = Costs()  # the part of the next record that is counted already
         self._hosts_read_at = 0
         self._paused_at: float | None = None
@@ -125,9 +126,12 @@ class Measurement:
         step.steps = 1
         self.total.include(step)
         self.pending_plain_bytes = (self.steps - self._covered_steps) * self._plain_bytes_per_step
-        if self._step_ended is not None and self.steps > UNTIMED_STEPS and not self.is_paused:
+        if self._step_ended is not None and not self.is_paused:
             step.seconds = now - self._step_ended
-            if not self._is_outlier(step):
+            if not self.timed.steps:
+                self.latest.clear()
+            self.latest.append(step)
+            if self.steps > UNTIMED_STEPS and not self._is_outlier(step):
                 self.timed.include(step)
                 if is_steady:
                     self.steady.include(step)
@@ -219,9 +223,8 @@ class Measurement:
             process.host_bytes += round(costs.sent_bytes * self.network.ranks_on_host * self.network.remote_share)
 
     def _is_outlier(self, step: Costs) -> bool:
-        seconds = step.compute_seconds
-        self.compute_seconds.append(seconds)
-        return seconds > max(_MIN_OUTLIER_SECONDS, _OUTLIER_RATIO * median(self.compute_seconds))
+        usual = median(one.compute_seconds for one in self.latest)
+        return step.compute_seconds > max(_MIN_OUTLIER_SECONDS, _OUTLIER_RATIO * usual)
 
 
 @dataclass(frozen=True)

@@ -145,7 +145,12 @@ class RunReport:
     @property
     def compute_seconds(self) -> float:
         """The usual time of the latest steps without their waits and their codec, or 0 if none was timed."""
-        return median(self._measurement.compute_seconds or [0.0])
+        return median([step.compute_seconds for step in self._measurement.latest] or [0.0])
+
+    @property
+    def codec_seconds(self) -> float:
+        """The usual time of their codec."""
+        return median([step.codec_seconds for step in self._measurement.latest] or [0.0])
 
     @property
     def is_new(self) -> bool:

@@ -64,7 +64,8 @@ def fitted(job: Job, link: Link, processor: Processor, method: Method) -> Method
         nbytes = _quantized_bytes(job, replace(method, period=1))
         whole = nbytes / link.backend_rate(job)
         late = whole if method.caches_weights or job.hosts == 1 else nbytes / link.gloo_rate(job, job.hosts - 1)
-        sliced = replace(method, period=slices_for(job.step, whole, late, most))
+        codec = _codec_seconds(job, processor, method)
+        sliced = replace(method, period=slices_for(job.step, whole, late, most, codec=codec))
         if method.caches_weights:
             return sliced
         if not _has_factors(job, sliced):

@@ -3,6 +3,9 @@
 A run starts with whole gradients. The ranks compare their learning rates at steps 8, 16, 32, 48 and so on, which takes
 a few round trips. They measure the weights and the link at steps 8, 16, 32, 64 and so on, and later at every 256th.
 Each value is a maximum over the ranks, so all of them decide alike. Other steps neither communicate nor wait for a GPU.
+
+Any step may be a run's last, so p grows with its steps so far. If the engine says how many are left, their total counts
+instead, and the comparisons begin at step 3.
 """
 
 from __future__ import annotations
@@ -25,8 +28,10 @@ from decent_opt.monitoring.report import RunReport
 from decent_opt.monitoring.wording import format_seconds
 from decent_opt.replica.known_updates import peak_step, why_step_is_unknown
 from decent_opt.replica.weight_size import USUAL_RMS, Weight, weight_rms, weight_sums
+from decent_opt.sparse.regularity import SHORTEST_SERIES
 
 FIRST_STEP = 8
+FIRST_STEP_OF_KNOWN_RUN = SHORTEST_SERIES + 1
 RATE_GAP = 16
 LINK_GAP = 256
 _MIN_TRANSFER = 0.005  # Shorter times are mostly the scheduler's.
@@ -43,6 +48,7 @@ class AutoShare:
         elements: Counts the gradients on `device` that this rank would have sent so far, if all were whole.
         factor_entries: Counts the elements of their low-rank factors, likewise.
         max_rank: The limit on the rank of those factors, which `choose` fits to the link.
+        steps_left: The run's remaining steps, including the current one, if they are known.
         report: The model's, from its first exchange on.
     """
 
@@ -55,6 +61,7 @@ class AutoShare:
         self.factor_entries = 0
         self.max_rank = MAX_RANK
         self.device = torch.device("cpu")
+        self.steps_left: int | None = None
         self.report = RunReport()
         self._levels = levels
         self._bits = bits
@@ -68,8 +75,21 @@ class AutoShare:
         self._rate = math.inf
         self._times: tuple[float, float] | None = None  # the result of `_measure_times`
         self._whole_seconds: float | None = None  # of a whole gradient on its own path, if that is another one
+        self._codec_seconds = 0.0  # of a whole gradient
+        self._has_chosen = False
         self._rate_step = FIRST_STEP
         self._link_step = FIRST_STEP
+
+    @property
+    def is_about_to_start(self) -> bool:
+        """Whether these are the first steps of a known run, whose norms the first slices will need."""
+        return self.steps_left is not None and not self._has_chosen
+
+    def count_down(self, steps_left: int | None) -> None:
+        """Set `steps_left`. All ranks must pass the same value before the same step."""
+        self.steps_left = steps_left
+        if self.is_about_to_start:
+            self._rate_step = self._link_step = FIRST_STEP_OF_KNOWN_RUN
 
     def before_update(self, optimizer: Optimizer, is_additive: bool, step: int) -> None:
         """Note one of the model's optimizers. Measure the weights if that is due, since no pass has gathered them."""
@@ -92,7 +112,8 @@ class AutoShare:
         """Return p for a step, after a checkpoint's `earlier_steps`. Collective if that is due, on an idle link."""
         if not self.is_due(step):
             return current
-        is_first = self._rate_step == FIRST_STEP
+        is_first = not self._has_chosen
+        self._has_chosen = True
         self._rate_step = step + min(step, RATE_GAP)
         if is_due := step >= self._link_step:
             self._link_step = step + min(step, LINK_GAP)
@@ -104,13 +125,15 @@ class AutoShare:
         self._rate = rate
         measured = self._peak_rate(self._rms) / self._rms if self._rms > 0 else math.inf
         factors = 16 * self.factor_entries / (self._bits * max(1, self.elements))  # relative to a whole gradient
-        own = [growth * measured, growth * rate / USUAL_RMS, self._ranks, factors]
-        ratio, assumed, ranks, factors = self._max_over_ranks(own)
+        codec = self.report.codec_seconds if current == 1 else self._codec_seconds
+        own = [growth * measured, growth * rate / USUAL_RMS, self._ranks, factors, codec]
+        ratio, assumed, ranks, factors, self._codec_seconds = self._max_over_ranks(own)
         # Other groups may hold copies of these weights. A vote with them could deadlock a pipeline.
         has_other_groups = dist.is_initialized() and ranks < dist.get_world_size() and self.max_over_peers is list
         if has_other_groups:
             ratio = assumed
-        most = most_slices(ratio, earlier_steps + step, self._is_sharded)
+        length = earlier_steps + step + (self.steps_left or 1) - 1
+        most = most_slices(ratio, length, self._is_sharded)
         reasons = [self._explain_rate(ratio)]
         slices = 1
         earlier_rank = self.max_rank
@@ -123,7 +146,7 @@ class AutoShare:
             compute, late = self._times
             whole = late if self._whole_seconds is None else self._whole_seconds
             if compute and whole > _MIN_TRANSFER:
-                slices = slices_for(compute, whole, late, most, current)
+                slices = slices_for(compute, whole, late, most, current, self._codec_seconds)
             # The factors take the path of whole gradients.
             self.max_rank = highest_rank(whole / compute * factors if slices > 1 else 0.0, ratio)
             reasons += self._explain_link(compute, whole, late, slices, most, ratio)
@@ -154,6 +177,8 @@ class AutoShare:
         reasons = ["a step computes for {}; a whole gradient takes {} to send".format(*spelled)]
         if self._whole_seconds is not None:
             reasons[0] += f", or {spelled[2]} through host memory, as slices travel"
+        if slices > slices_for(compute, whole, late, most, slices):
+            reasons.append(f"its codec takes {format_seconds(round(self._codec_seconds, 4))}")
         later = slices_for(compute, whole, late, most_slices(ratio, sys.maxsize, self._is_sharded))
         if slices == 1 and (whole <= _MIN_TRANSFER or slices_for(compute, whole, whole, 2, 1) == 1):
             reasons.append("the link is fast enough for whole gradients")

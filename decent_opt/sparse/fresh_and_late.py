@@ -76,6 +76,7 @@ class Schedule(NamedTuple):
         bits, whole_bits: Those of slices and of whole gradients. None turns quantization off.
         max_rank: The highest rank of any matrix's factors, from 1 to 4. It may change between steps.
         is_preset: Whether the period must start small again in a new run.
+        needs_norms: Whether the ranks look even if the period is 1, because slices may follow.
     """
 
     step: int
@@ -86,6 +87,7 @@ class Schedule(NamedTuple):
     max_rank: int = MAX_RANK
     is_sharded: bool = False
     is_preset: bool = False
+    needs_norms: bool = False
 
 
 class _Waiting(NamedTuple):
@@ -115,7 +117,7 @@ class FreshAndLate:
         self.transfers = LateTransfers(replicas.transport, replicas.meter)
         self._replicas = replicas
         self._regularity = regularity
-        self._explain = explain
+        self._on_reason = explain
         self._norms = look.UsualNorms()
         self._bases: dict[Hashable, Tensor] = {}
         self._delayed: dict[Hashable, _Delayed] = {}
@@ -153,7 +155,7 @@ class FreshAndLate:
             self._has_received = False
             self._thin_excess = 0
         self._schedule = schedule
-        if schedule.period == 1 and not self._delayed:
+        if schedule.period == 1 and not (self._delayed or schedule.needs_norms):
             return False
         waiting = []
         whole = []
@@ -341,6 +343,10 @@ class FreshAndLate:
         if not (schedule.is_preset and self._first_step):
             return schedule.period
         return min(schedule.period, most_slices(0.0, schedule.step - self._first_step, schedule.is_sharded))
+
+    def _explain(self, reason: str) -> None:
+        if self._schedule.period > 1:  # Otherwise they would be whole anyway.
+            self._on_reason(reason)
 
     def _own_flags(self) -> look.Flags:
         regularity = self._regularity

@@ -192,9 +192,9 @@ class Sparse:
         whole_bits = self._whole_bits(step)
         max_rank = self.auto.max_rank if self.auto else MAX_RANK
         scale = self.loss_scale()
-        schedule = Schedule(
-            step, period, self.config.bits, whole_bits, scale, max_rank, self.sends_weights, bool(self.auto)
-        )
+        schedule = Schedule(step, period, self.config.bits, whole_bits, scale, max_rank, self.sends_weights)
+        if self.auto:
+            schedule = schedule._replace(is_preset=True, needs_norms=self.auto.is_about_to_start and self._delays)
         return schedule._replace(bits=None, whole_bits=None) if is_exact() else schedule
 
     def delayed_of(self, replicas: Replicas) -> FreshAndLate:
@@ -384,7 +384,7 @@ class Sparse:
         _, own, is_additive = self._stepping
         self._stepping = None
         self.weights.publish(self.period, self.share)
-        if self.is_draining or not self.moves_weights:
+        if self._catches_up or not self.moves_weights:
             self.weights.flush(tensor for tensor in own if tensor.grad is not None)
         if (self.moves_weights or self.auto) and not is_additive:
             self.pattern.has_deviated = True
@@ -457,7 +457,12 @@ class Sparse:
 
     @property
     def _delays(self) -> bool:
-        return not self.is_draining and self.steps.number > self.warmup_steps
+        return not self._catches_up and self.steps.number > self.warmup_steps
+
+    @property
+    def _catches_up(self) -> bool:
+        """Whether this step must get all that is delayed, because a pause or the run's end follows."""
+        return self.is_draining or (self.auto is not None and self.auto.steps_left == 1)
 
     def _use_scaler(self, scaler: GradScaler) -> None:
         if scaler is not self._scaler:

@@ -77,7 +77,7 @@ def test_stronger_options_are_advised_within_limits(options, is_sharded: bool, s
     )
 
 
-@pytest.mark.parametrize(("most", "last_wait", "advised_at"), [(1, 0.3, 50), (8, 0.3, 136), (16, 0.0, None)])
+@pytest.mark.parametrize(("most", "last_wait", "advised_at"), [(1, 0.3, 50), (8, 0.3, 80), (16, 0.0, None)])
 def test_advice_waits_until_the_share_has_stopped_falling(most: int, last_wait: float, advised_at, capsys) -> None:
     run = waiting_run(AUTO, False, steps=0)
     slices = 1

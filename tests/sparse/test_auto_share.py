@@ -133,7 +133,7 @@ def agrees(rank, driver):
             play(run, "l ", batch=step)
             state = attachment_of(run.model).state
             periods.append(state.sparse.period)
-    assert periods == [1] * 7 + [2] * 8 + [4 if state.is_sharded else 2] * 16 + [1] * 2
+    assert periods == [1] * 7 + [2] * 8 + [4] * 16 + [1] * 2
     assert ("chose 1/2 of each gradient from step 8; to keep that fixed" in output.getvalue()) == (rank == 0)
     assert ('"tau": 0.5' in output.getvalue()) == (rank == 0)
 
@@ -260,9 +260,21 @@ def test_the_share_fits_the_path_of_the_slices(is_sharded, on_device, on_host, p
         assert auto.choose(64, 0, 1) == period
 
 
+@pytest.mark.parametrize(("whole", "codec", "period"), [(0.9, 0.1, 4), (0.9, 0.4, 16), (0.2, 0.4, 1)])
+def test_a_slow_codec_lengthens_the_period_but_only_on_a_slow_link(whole, codec, period):
+    auto = AutoShare([mock.Mock(rank=0, size=1, gather=lambda item: [item])], 2, is_sharded=False)
+    optimizer = torch.optim.AdamW([torch.nn.Parameter(torch.ones(4))], 1e-5)
+    auto.before_update(optimizer, True, 255)
+    with mock.patch.object(AutoShare, "_measure_times", return_value=(1.0, whole)):
+        with mock.patch.object(RunReport, "codec_seconds", codec):
+            assert auto.choose(256, 0, 1) == period
+        with mock.patch.object(RunReport, "codec_seconds", codec / period):  # That of slices says nothing new.
+            assert auto.choose(272, 0, period) == period
+
+
 def test_short_runs_and_high_or_unknown_rates_get_less_delay():
     assert [most_slices(1e-5, steps, True) for steps in (7, 8, 63, 64, 10**6)] == [1, 2, 8, 16, 16]
-    assert [most_slices(1e-5, steps, False) for steps in (8, 503, 504, 10**6)] == [2, 32, 64, 64]
+    assert [most_slices(1e-5, steps, False) for steps in (8, 255, 256, 10**6)] == [2, 32, 64, 64]
     assert [most_slices(rate, 10**6, False) for rate in (0.001, 0.003, 0.004)] == [16, 8, 1]
     assert most_slices(float("nan"), 1000, True) == 1
 

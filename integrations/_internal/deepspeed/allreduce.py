@@ -60,6 +60,7 @@ class AllReduceEngine(IdenticalReplicas):
         requested: the user's options, whereas `config` may be a checkpoint's.
         masters: the tensors that the optimizer updates.
         allreduce: the exchange, between all ranks or, with ZeRO, between the ranks that hold the same shard.
+        state: the current method.
     """
 
     def __init__(self, engine: Any, masters: Masters, config: DecentConfig) -> None:
@@ -82,9 +83,10 @@ class AllReduceEngine(IdenticalReplicas):
         else:
             self.allreduce = QuantizedAllReduce.from_config(config, monitor=self.monitor)
             self.allreduce.index(engine.module.parameters())
+        self.state = self.allreduce.state
         if self.allreduce.size > 1 and masters.shares:
             self._shards = gradient_shards(engine)
-            self.allreduce.state.prepare_sparse = WeakMethod(self._prepare_sparse)
+            self.state.prepare_sparse = WeakMethod(self._prepare_sparse)
             self._prepare_sparse()
             check = DivergenceCheck(self.allreduce, self._shared_shards, [engine.mpu.intra_node])
             # Scripts may bypass the engine's step. After ZeRO's, the model's parameters reflect the master weights.

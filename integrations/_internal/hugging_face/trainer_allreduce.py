@@ -83,6 +83,12 @@ class AllReduceHooks(TrainerHooks):
         self.count_records(self._attached.state.monitor)
         self.connected = True
 
+    def count_down(self, steps_left: int | None) -> None:
+        trainer: Any = self.trainer
+        attached = trainer.deepspeed.decent if trainer.is_deepspeed_enabled else self._attached
+        if attached is not None and (sparse := attached.state.sparse) is not None and sparse.auto is not None:
+            sparse.auto.count_down(steps_left)
+
     def logs(self) -> dict[str, float]:
         return self.metrics.values() if self.connected and self.trainer.args.world_size > 1 else {}
 

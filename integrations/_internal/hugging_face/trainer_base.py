@@ -173,6 +173,9 @@ class TrainerHooks:
     def begin(self) -> None:
         """Finish the setup after everything is constructed and loaded, before the first step."""
 
+    def count_down(self, steps_left: int | None) -> None:
+        """Note how many steps are left, including the one that begins, or None after the last."""
+
     def logs(self) -> dict[str, float]:
         """Return the metrics to log with the training loss."""
         return {}
@@ -274,7 +277,7 @@ class TrainerHooks:
 
 
 class BeginAndEnd(TrainerCallback):
-    """A callback that notifies `trainer.decent` when training begins and ends."""
+    """A callback that notifies `trainer.decent` when training or a step begins, and when training ends."""
 
     def __init__(self, trainer: Any) -> None:
         self.trainer = trainer
@@ -286,9 +289,15 @@ class BeginAndEnd(TrainerCallback):
         self.trainer.decent.find_best_checkpoint()
         self.trainer.decent.begin()
 
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self.trainer.decent.count_down(state.max_steps - state.global_step)
+
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
+        self.trainer.decent.count_down(None)
         self.trainer.decent.agree()
         self.trainer.decent.share_best_model()
         self.trainer.decent.metrics.report.finish()

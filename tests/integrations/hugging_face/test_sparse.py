@@ -6,13 +6,14 @@ from contextlib import nullcontext
 import pytest
 import torch
 from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
+from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 from decent_opt._patching import revert_patches
 from decent_opt.exchange.attachment import attachment_of
 from decent_opt.testing import RankPool, seeded
 from tests.helpers.combinations import quick
 from tests.helpers.own_layout import launcher
+from tests.helpers.slow_link import link
 from tests.integrations.hugging_face import sharded_trainer as small
 from tests.integrations.hugging_face.small_trainer import NEW
 
@@ -72,3 +73,37 @@ def with_flag(rank, root, kind):
 def test_the_trainers_flag_keeps_the_model_sharded_across_hosts(deepspeed_ranks, tmp_path, kind):
     small.save_base(tmp_path)
     assert deepspeed_ranks.run(with_flag, 2, (tmp_path, kind)) == [PRESET] * 2
+
+
+class Delays(TrainerCallback):
+    """Notes after each step whether this rank still holds any gradient."""
+
+    def __init__(self, trainer):
+        self.trainer = trainer
+        self.steps = []
+
+    def on_step_end(self, *_, **__):
+        self.sparse = attachment_of(self.trainer.model_wrapped).state.sparse
+        of_replicas = any(delayed._delayed for delayed in self.sparse._replicas.values())
+        self.steps.append(of_replicas or any(sums.filled for sums in self.sparse.carry._sums.values()))
+
+
+def with_the_preset(rank, root, kind):
+    arguments = {"max_steps": 16, "save_strategy": "no", "eval_strategy": "no", "learning_rate": 1e-5}
+    setup = small.Setup(kind, {}, hosts="ab", shared_folder=True, arguments=arguments)
+    with small.as_on_gpus(kind, "ab"), link(transfer=9.0), launcher(host_size=1, algorithm="sparse"):
+        os.environ["ACCELERATE_BYPASS_DEVICE_MAP"] = "true"
+        args = TrainingArguments(**small.arguments_of(root, setup))
+        trainer = Trainer(AutoModelForCausalLM.from_pretrained(root / "base"), args, train_dataset=small.ROWS)
+        trainer.add_callback(delays := Delays(trainer))
+        trainer.train()
+        assert delays.steps == [False] * 2 + [True] * 13 + [False]
+        assert delays.sparse.auto.steps_left is None
+        assert delays.sparse.period == 4  # the most for 16 steps
+        return torch.cat([weight.flatten() for weight in small.whole_weights(trainer.model).values()])
+
+
+@pytest.mark.parametrize("kind", quick(["ddp", "fsdp"], ["ddp", "fsdp", "zero2", "zero3"]))
+def test_a_run_starts_with_its_final_share_and_ends_with_nothing_delayed(deepspeed_ranks, tmp_path, kind):
+    small.save_base(tmp_path)
+    assert torch.equal(*deepspeed_ranks.run(with_the_preset, 2, (tmp_path, kind)))

@@ -21,6 +21,7 @@ class ShardedEngine(IdenticalReplicas):
 
     Attributes:
         requested: The user's options, whereas `config` may be a checkpoint's.
+        state: The current method.
 
     Raises:
         ConfigError, Disagreement: On every rank, if an option is invalid or differs between ranks.
@@ -31,6 +32,7 @@ class ShardedEngine(IdenticalReplicas):
         super().__init__(engine, config)
         self.requested = config
         self._attachment = attach(ZeROAdapter(engine, config), config, self.monitor)
+        self.state = self._attachment.state
         check_own_layout(config, None if engine.basic_optimizer is None else engine.gradient_accumulation_steps())
         if self._attachment.sharded.active:
             self.replacements.after(engine, "destroy", self._release)
@@ -50,7 +52,7 @@ class ShardedEngine(IdenticalReplicas):
 
     def configure(self, method: ResolvedMethod) -> None:
         """Continue with the method of a checkpoint or a Trainer."""
-        self._attachment.state.resume_with(method)
+        self.state.resume_with(method)
         self.config = method.config
 
     def close(self) -> None:
