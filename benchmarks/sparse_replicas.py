@@ -50,7 +50,7 @@ RUNS = [
     with_period(8, sequences=32),
     with_period(16, lr=1.5e-4),
     with_period(32, lr=7.5e-5, steps=320),
-    *(with_period(8, lr=lr, workers=2, sequences=512) for lr in (1e-4, 3e-4)),  # 32K tokens per step
+    *(with_period(8, lr=lr, workers=2, steps=100, sequences=512) for lr in (1e-4, 3e-4)),  # 32K tokens per step
     *(with_period(8, lr=lr, **GPT) for lr in (1.4e-4, 3e-4)),
 ]
 # On the slowest links, the preset limits the factors to rank 1. No option does, so these runs have a file of their own.

@@ -284,6 +284,7 @@ class FreshAndLate:
         if flags.has_restarted or not flags.has_applied_all:
             self.clear()
         is_outlier = self._norms.is_outlier(keys, seen)
+        self._regularity.has_looked = True
         self._regularity.has_outlier |= is_outlier
         if is_outlier:
             self._explain("outlier")

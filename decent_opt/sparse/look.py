@@ -3,7 +3,7 @@
 Each rank fills a small table, and all decide alike from its exact mean. A step is ordinary if
 
     - on all ranks, the latest steps were regular                                                  `regularity.py`
-    - the gradients' norm is finite, and at most `OUTLIER` times the usual one
+    - the gradients' norm is finite, and at most `OUTLIER` times the lowest of the latest steps
 
 A matrix is *masked* if a low-rank part would fill zeros that the script may rely on: if all ranks have the same zeros,
 or if any rank has many outside its zero rows and columns. The zeros of embeddings and of ReLUs differ between the ranks
@@ -13,6 +13,7 @@ and fill whole rows or columns, and terms that cancel leave few.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from decent_opt.native.passes_table import Group
 
 OUTLIER = 2.5
 SCATTERED_ZEROS = 0.01  # of the elements outside zero rows and columns
-_MEMORY = 0.9  # of the usual norm
+_LATEST_STEPS = 8
 
 
 class Flags(NamedTuple):
@@ -86,46 +87,31 @@ def read(mean: Tensor, ranks: int) -> tuple[Flags, list[Seen]]:
 
 
 class UsualNorms:
-    """The running mean of each matrix's squared norm, which is the same on all ranks.
+    """Each matrix's squared norms in the latest steps that used it, which are the same on all ranks.
 
-    It starts again with each norm that is far lower, until one is not. The first may be a spike itself, or include a
-    loss scale that only the first step reveals, and would hide spikes for hundreds of steps.
+    The lowest total counts as the usual norm. A mean would absorb large norms that are frequent, as when a script
+    alternates between two datasets. It may clip those steps, and their delayed part would then swamp the others.
     """
 
     def __init__(self) -> None:
-        self._squares: dict[Hashable, float] = {}
-        self._confirmed: set[Hashable] = set()
+        self._squares: dict[Hashable, deque[float]] = {}
 
     def __contains__(self, key: Hashable) -> bool:
         return key in self._squares
 
     def is_outlier(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> bool:
         """Return whether the matrices' norm is not finite, or is an outlier as far as their usual norms are known."""
-        total, usual = self._sums(keys, seen)
-        return not all(math.isfinite(one.square) for one in seen) or total > OUTLIER**2 * usual
+        known = {key: one.square for key, one in zip(keys, seen, strict=True) if one.is_used and key in self._squares}
+        usual = min(map(math.fsum, zip(*map(self._squares.__getitem__, known), strict=True)), default=0.0)
+        return not all(math.isfinite(one.square) for one in seen) or math.fsum(known.values()) > OUTLIER**2 * usual
 
     def update(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> None:
-        """Include a step. An outlier counts with the limit, so that one has little effect, but a series has."""
-        if not all(math.isfinite(one.square) for one in seen):
-            return
-        total, usual = self._sums(keys, seen)
-        weight = min(1.0, OUTLIER**2 * usual / total) if total else 1.0
-        for key, one in zip(keys, seen, strict=True):
-            if one.square == 0:
-                continue
-            earlier = self._squares.get(key)
-            if earlier is not None and (key in self._confirmed or earlier <= OUTLIER**2 * one.square):
-                self._confirmed.add(key)
-                self._squares[key] = _MEMORY * earlier + (1 - _MEMORY) * weight * one.square
-            else:
-                self._squares[key] = one.square
+        """Include a step, if its norms are finite."""
+        if all(math.isfinite(one.square) for one in seen):
+            for key, one in zip(keys, seen, strict=True):
+                if one.square:
+                    self._squares.setdefault(key, deque([one.square] * _LATEST_STEPS, _LATEST_STEPS)).append(one.square)
 
     def clear(self) -> None:
         """Forget all norms."""
         self._squares.clear()
-        self._confirmed.clear()
-
-    def _sums(self, keys: Sequence[Hashable], seen: Sequence[Seen]) -> tuple[float, float]:
-        pairs = zip(keys, seen, strict=True)
-        known = [(one.square, self._squares[key]) for key, one in pairs if one.is_used and key in self._squares]
-        return math.fsum(square for square, _ in known), math.fsum(usual for _, usual in known)

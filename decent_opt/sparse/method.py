@@ -5,6 +5,7 @@
                           they may raise the bits of whole gradients for Muon                        `whole_bits.py`
     an all-reduce ends    it looks whether the step is ordinary, and averages low-rank factors   `fresh_and_late.py`
     an exchange ends      the all-reduce's slices leave
+    an optimizer steps    each rank checks how its script has edited the gradients and the weights    `edits.py`
 
 A model that is sharded across hosts cannot wait for the end of its backward pass, and has three more:
 
@@ -54,6 +55,7 @@ from decent_opt.replica.base_step import enclose_base_step, inherits_step
 from decent_opt.replica.muon_bits import follow_new_muons, is_muon
 from decent_opt.sparse.auto_share import AutoShare
 from decent_opt.sparse.carry import Carry
+from decent_opt.sparse.edits import Edits
 from decent_opt.sparse.fresh_and_late import FreshAndLate, Replicas, Schedule, factor_entries
 from decent_opt.sparse.optimizers import additive_class, momentum_of
 from decent_opt.sparse.pattern import StepPattern
@@ -96,6 +98,7 @@ class Sparse:
         self.dense_keys: set[Hashable] = set()
         self.is_draining = False
         self.has_optimizer = False
+        self._edits = Edits()
         self._streaks: dict[Hashable, range] = {}  # the latest consecutive steps that have exchanged a gradient
         self._replicas: dict[int, FreshAndLate] = {}  # by the ID of the transport; Megatron's experts have their own
         self._scaler: GradScaler | None = None  # of the current gradients
@@ -254,6 +257,10 @@ class Sparse:
             self.auto.report = report
         self.usage.may_be_cleared = self.sends_weights and self.config.slices > 1 and not self.usage.has_stepped
         self.usage.may_synchronize = not self.pattern.passes_left or self.steps.number % _READ_EVERY == 0
+        if self.period > 1 and self._delays and (self.sends_weights or self.regularity.has_looked):
+            self._edits.end_exchange(self.usage.stepped)
+        else:
+            self._edits.clear()
         self._exchanges += 1
         if self._exchanges == _PATIENCE and not self.has_optimizer:
             report.note(
@@ -264,8 +271,8 @@ class Sparse:
         if is_paused and self.period > 1 and "optimizer" not in self._notes:
             self._notes.setdefault(
                 "pattern",
-                f"sparse sends whole gradients in step {self.steps.number}, because the script has discarded "
-                "gradients, loaded weights or run more backward passes than in earlier steps. It slices them again "
+                f"sparse sends whole gradients in step {self.steps.number}, because the script has discarded or "
+                "edited gradients, changed weights or run more backward passes than before. It slices them again "
                 f"whenever the steps are regular; {report.usage.spell_switch(Switch.DEBUG)} logs each change.",
             )
         for topic, note in list(self._notes.items()):
@@ -362,6 +369,8 @@ class Sparse:
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
         self._stepping = optimizer, own, is_additive or not pending
+        if self._edits.before_update():
+            self.usage.discard_all()
         if self.auto and pending:
             self.auto.before_update(optimizer, is_additive, self.steps.number)
         momenta: dict[Tensor, float] = {}
@@ -393,6 +402,7 @@ class Sparse:
                 f"warning: sparse sends whole gradients and moves all weights, without its look-ahead, because this "
                 f"{type(optimizer).__name__} is not known to only add updates to the weights (docs/sparse.md).",
             )
+        self._edits.after_update()
         self.usage.step(optimizer, own)
         self.pattern.has_stepped = True
         self.has_optimizer = True
@@ -445,6 +455,7 @@ class Sparse:
     def clear(self) -> None:
         """Release the memory."""
         self.drop_delayed()
+        self._edits.clear()
         self.carry.clear()
         self.weights.drop()
 

@@ -6,20 +6,20 @@ REASONS = {
         "no_sync(), and clear the gradients of all parameters in each step, or freeze those that are not trained."
     ),
     "irregular": (
-        "sparse sends whole gradients, because an optimizer step has not followed each exchange, as when a script "
-        "skips steps, discards gradients or accumulates outside no_sync(). It slices them once the steps are regular."
+        "sparse sends whole gradients, because the script has skipped a step, discarded gradients, accumulated outside "
+        "no_sync(), reset weights, or edited .grad in a new way. It slices them once the steps are regular."
     ),
     "restart": (
         "sparse drops the delayed gradients and starts again with whole ones, because the script has replaced or "
         "loaded an optimizer or the weights. Slices return a few steps after the last such change."
     ),
     "outlier": (
-        "sparse sends whole gradients in a step whose norm is not finite or far above the usual one, so that the "
+        "sparse sends whole gradients in a step whose norm is not finite or far above a recent one, so that the "
         "script can clip or skip it as without decent-opt."
     ),
     "mask": (
-        "sparse sends a matrix whole while its gradient looks masked, to keep its zeros. To get slices, mask .grad "
-        "after the backward pass."
+        "sparse sends a matrix whole while its gradient looks masked, to keep its zeros. To get slices, apply a "
+        "fixed mask to .grad after the backward pass."
     ),
     "thin": (
         "sparse never slices thin matrices, such as LoRA's, so it sends most of this model's gradients whole, and tau "

@@ -1,7 +1,7 @@
 """Count, on one rank, the regular steps of a model with replicas. `look.py` combines the ranks' counts.
 
-A step is regular if it has one exchange, whose gradients an optimizer applies and the script then clears. An outlier
-that the script skips does not end a series of them.
+A step is regular if it has one exchange, whose gradients an optimizer applies without a new edit (`edits.py`) and the
+script then clears. An outlier that the script skips does not end a series of them.
 
 Nothing can foresee that a script will discard a gradient of the usual size. If that was sliced, the ranks drop what is
 delayed before any of it arrives, and require a series of twice the length from then on.
@@ -20,13 +20,15 @@ class Regularity:
         exchange: The number of the current exchange.
         restarts: How often the optimizer or the weights have been replaced.
         discards: How many sliced exchanges no step has applied.
-        has_sliced, has_outlier: Whether the current exchange has sliced any matrix, and whether it was an outlier.
+        has_looked: Whether the current exchange has had a look.
+        has_sliced, has_outlier: Whether it has sliced any matrix, and whether it was an outlier.
     """
 
     def __init__(self) -> None:
         self.exchange = 0
         self.restarts = 0
         self.discards = 0
+        self.has_looked = False
         self.has_sliced = False
         self.has_outlier = False
         self._series = 0
@@ -48,6 +50,7 @@ class Regularity:
             if self.has_sliced:
                 self._may_have_discarded = True
                 self._required = min(2 * self._required, LONGEST_SERIES)
+        self.has_looked = False
         self.has_sliced = False
         self.has_outlier = False
 

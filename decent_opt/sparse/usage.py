@@ -46,6 +46,11 @@ class GradientUsage:
         """Whether the optimizers have applied the gradients of the latest exchange, and none was cleared before."""
         return self.has_stepped and not (self._discarded or self._has_cleared_all or self._has_left_some)
 
+    @property
+    def stepped(self) -> list[Tensor]:
+        """The tensors that an optimizer has updated."""
+        return [tensor for tensor, exchange in self._stepped_at.items() if exchange]
+
     def forget_discards(self) -> None:
         """Reset `has_discarded`."""
         self._discarded.clear()
@@ -84,6 +89,10 @@ class GradientUsage:
         """Note that the gradients of these tensors, or of all, have been cleared."""
         self._discarded.update(map(id, filter(self.is_pending, list(self._stepped_at) if tensors is None else tensors)))
 
+    def discard_all(self) -> None:
+        """Note that no step will apply the gradients so far as they were meant."""
+        self._has_cleared_all = self.exchanged_at > 0
+
     def replace_owner(self, tensors: Iterable[Tensor]) -> None:
         """Note that these tensors have a new optimizer. What is delayed for an earlier one must not reach it."""
         ids = set(map(id, tensors))
@@ -112,4 +121,4 @@ class GradientUsage:
         shards = [getattr(gradient, "_local_tensor", gradient) for gradient in gradients if gradient is not None]
         is_readable = any(shard.numel() for shard in shards) and (self.may_synchronize or shards[-1].is_cpu)
         if not shards or (is_readable and not any(shard.is_sparse or shard.any() for shard in reversed(shards))):
-            self._has_cleared_all = self.exchanged_at > 0
+            self.discard_all()

@@ -75,3 +75,8 @@ def take_turns(rank, both_have_gradients):
 @pytest.mark.parametrize(("both_have_gradients", "sliced"), [(True, "......"), (False, "..ssss")])
 def test_optimizers_that_take_turns_get_slices_only_if_no_gradient_is_dropped(own_ranks, both_have_gradients, sliced):
     assert own_ranks.run(take_turns, 2, (both_have_gradients,)) == [sliced] * 2
+
+
+def test_large_norms_stay_whole_however_often_they_come(own_ranks):
+    heavy = dict.fromkeys((1, 3, 5, 6), (4, 4, 4))
+    assert own_ranks.run(with_factors, 2, (heavy, False)) == ["..s.s..s"] * 2
