@@ -20,16 +20,22 @@ _HIGH_PRIORITY = -1
 
 
 class HostCopy:
-    """An asynchronous copy of a tensor's current values, which the host reads later. A CPU tensor is not copied."""
+    """An asynchronous copy of a tensor's current values, which the host reads later. A CPU tensor is not copied.
 
-    def __init__(self, tensor: Tensor) -> None:
+    Args:
+        in_order: Whether to copy on the current stream, so that any later wait for that stream completes the copy.
+    """
+
+    def __init__(self, tensor: Tensor, in_order: bool = False) -> None:
         self._ready: torch.cuda.Event | None = None
         if tensor.device.type != "cuda":
             self._tensor = tensor.to("cpu")
             return
         self._tensor = host_buffer(tensor)
-        stream = copies(tensor.device)
-        stream.wait_stream(torch.cuda.current_stream(tensor.device))
+        stream = torch.cuda.current_stream(tensor.device)
+        if not in_order:
+            copies(tensor.device).wait_stream(stream)
+            stream = copies(tensor.device)
         with torch.cuda.stream(stream):
             self._tensor.copy_(tensor, non_blocking=True)
             tensor.record_stream(stream)

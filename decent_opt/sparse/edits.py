@@ -90,7 +90,7 @@ class Edits:
     def _sample(self, tensors: Sequence[Tensor | None]) -> HostCopy:
         rows = list(map(_sample_of, tensors))
         zeros = torch.zeros(_SAMPLE * any(row is None for row in rows), device=self._parameters[0].device)
-        return HostCopy(torch.stack([zeros if row is None else row for row in rows]))
+        return HostCopy(torch.stack([zeros if row is None else row for row in rows]), in_order=True)
 
 
 def _is_edited(latest: list[Tensor], earlier: list[Tensor]) -> bool:
