@@ -10,6 +10,7 @@ from torch import Tensor
 
 from benchmarks.gpu.timing import DEVICE, host_and_total_ms
 from benchmarks.jsonl import Row
+from decent_opt.allreduce.sharded.cache import CHUNK_BYTES
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor
 from decent_opt.compression.tiles import matrix_of, tiles_of
 
@@ -57,10 +58,19 @@ def _weight_differences(weights: Tensor) -> Calls:
     name = "bfloat16 weight differences"
     before = weights.bfloat16()
     after = (weights + 5e-6 * torch.randn_like(weights)).bfloat16()  # about a step of AdamW at a rate of 2e-5
-    body = before.new_empty(int(lossless.body_bytes(after, before)), dtype=torch.uint8)
-    yield f"{name}: encode", partial(lossless.encode_body, after, before, body)
-    yield f"{name}: decode", partial(lossless.decode_body_, body, before)
-    yield f"{name}: checksum", partial(lossless.checksum, after)
+    new, old = (tensor.split(CHUNK_BYTES // tensor.itemsize) for tensor in (after, before))
+    memory = before.new_empty(lossless.Bodies.room_for(before.nbytes // 4), dtype=torch.uint8)
+
+    def encode() -> lossless.Bodies:
+        bodies = lossless.Bodies(memory, len(new))
+        bodies.append(new, old)
+        return bodies
+
+    bodies = encode()
+    pairs = list(zip(bodies.split(bodies.sizes.tolist()), old, strict=True))
+    yield f"{name}: encode", encode
+    yield f"{name}: decode", lambda: [lossless.decode_body_(body, base) for body, base in pairs]
+    yield f"{name}: checksum", partial(lossless.checksums, new)
 
 
 def _signs(values: Tensor) -> Calls:

@@ -8,6 +8,8 @@ Tensors must be one-dimensional and contiguous. They may have any dtype and alig
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from itertools import accumulate
 from typing import Protocol
 
 import torch
@@ -31,11 +33,14 @@ def checksum(tensor: Tensor) -> Tensor:
     return _implementation(tensor.device).checksum(_bytes("tensor", tensor))
 
 
-def checksums(rows: Tensor) -> Tensor:
-    """Return the `checksum` of each row of a matrix. With the Triton kernels, that takes one launch."""
-    if rows.stride(1) == 1 and _implementation(rows.device) is lossless_gpu:
-        return lossless_gpu.checksum(rows.data.view(torch.uint8))
-    return torch.stack([checksum(row) for row in rows])
+def checksums(tensors: Sequence[Tensor]) -> Tensor:
+    """Return the `checksum` of each of some tensors on one device. With the Triton kernels, that takes one launch."""
+    device = tensors[0].device
+    if _implementation(device) is not lossless_gpu:
+        return torch.stack([checksum(tensor) for tensor in tensors])
+    for tensor in tensors:
+        _check("tensors", tensor, device)
+    return lossless_gpu.checksums(tensors)
 
 
 def encode(new: Tensor, old: Tensor | None) -> Tensor:
@@ -86,26 +91,61 @@ def decode_(message: Tensor, base: Tensor) -> None:
         )
 
 
-def body_bytes(new: Tensor, old: Tensor) -> Tensor:
-    """Return the size of the body for two nonempty tensors, as an int64 scalar on their device.
+class Bodies:
+    """Encodes many tensors into bodies that follow each other in a buffer, as far as they fit.
 
-    With the Triton kernels, neither this nor `encode_body` and `decode_body_` wait for the device.
+    With the Triton kernels, neither this nor `decode_body_` waits for the device.
+
+    Args:
+        memory: The uint8 buffer, with a length from `room_for`.
+        count: The number of bodies.
+
+    Attributes:
+        sizes: The bytes of each body, on the device. Send the tensor itself instead of a body that is not shorter.
     """
-    implementation = _implementation(new.device)
-    arguments = _bytes("new", new), _bytes("old", old), new.dtype in _HALF
-    if implementation is lossless_gpu:
-        return lossless_gpu.body_bytes(*arguments).clamp(max=new.nbytes)
-    return new.new_full((), min(len(implementation.encode(*arguments)), new.nbytes), dtype=torch.int64)
+
+    def __init__(self, memory: Tensor, count: int) -> None:
+        self._implementation = _implementation(memory.device)
+        self._memory = memory.zero_() if self._implementation is lossless_gpu else memory
+        self._count = 0
+        self._nbytes = 0
+        self.sizes = memory.new_zeros(count, dtype=torch.int64)
+
+    @staticmethod
+    def room_for(nbytes: int) -> int:
+        """Return the length of a buffer for so many bytes. The kernels write whole words."""
+        return max(4, nbytes + -nbytes % 4)
+
+    def append(self, new: Sequence[Tensor], old: Sequence[Tensor]) -> None:
+        """Add the bodies that turn each of `old` into its `new`. All are nonempty and have one dtype."""
+        if self._count + len(new) > len(self.sizes):
+            raise ValueError(f"There must be at most {len(self.sizes)} bodies, got {self._count + len(new)}.")
+        for one, other in zip(new, old, strict=True):
+            _check("new", one, self._memory.device)
+            _check("old", other, self._memory.device)
+            if other.nbytes != one.nbytes:
+                raise ValueError(f"old must match new, which is {_describe(one)}, got {_describe(other)}.")
+        is_half = new[0].dtype in _HALF
+        if self._implementation is lossless_gpu:
+            lossless_gpu.append_bodies(new, old, is_half, self.sizes, self._count, self._memory)
+        else:
+            for index, (one, other) in enumerate(zip(new, old, strict=True), self._count):
+                body = self._implementation.encode(_bytes("new", one), _bytes("old", other), is_half)
+                self.sizes[index].fill_(len(body))
+                self._nbytes += len(body)
+                if self._nbytes <= len(self._memory):
+                    self._memory[self._nbytes - len(body) : self._nbytes].copy_(body)
+        self._count += len(new)
+
+    def split(self, sizes: Sequence[int]) -> list[Tensor]:
+        """Return the first bodies, as many as have fit, given the values of `sizes`."""
+        stops = [stop for stop in accumulate(sizes) if stop <= len(self._memory)]
+        return list(self._memory[: max(stops, default=0)].split_with_sizes(sizes[: len(stops)]))
 
 
-def encode_body(new: Tensor, old: Tensor, body: Tensor) -> None:
-    """Fill a body whose size `body_bytes` has given. If the tensors have changed since, it decodes to wrong values."""
-    implementation = _implementation(new.device)
-    data = _bytes("new", new)
-    if len(body) < len(data):
-        encode = lossless_gpu.encode_padded if implementation is lossless_gpu else implementation.encode
-        data = encode(data, _bytes("old", old), new.dtype in _HALF)[: len(body)]
-    body[: len(data)].copy_(data)
+def raw_body(tensor: Tensor) -> Tensor:
+    """Return the body that is the tensor itself."""
+    return _bytes("tensor", tensor)
 
 
 def decode_body_(body: Tensor, base: Tensor) -> None:
@@ -152,10 +192,23 @@ def _self_test(device: torch.device) -> bool:
         lossless_gpu.decode_(body, base, is_half)
         if not torch.equal(body.cpu(), reference.encode(new, old, is_half)) or not torch.equal(base.cpu(), new):
             return False
-    rows = base.unfold(0, reference.BLOCK_BYTES + 8, 2 * reference.BLOCK_BYTES + 1)
-    if lossless_gpu.checksum(rows).tolist() != [int(reference.checksum(row)) for row in rows.cpu()]:
+    return _tables_work(new, old, device)
+
+
+def _tables_work(new: Tensor, old: Tensor, device: torch.device) -> bool:
+    """Test launches that cover several tensors. The bodies take two calls, and the last one does not fit."""
+    spans = [slice(0, 8202), slice(16386, 16400), slice(24000, 33000), slice(2, 90), slice(41, 64)]
+    on_device = new.to(device), old.to(device)
+    news, olds = ([data[span] for span in spans] for data in on_device)
+    if lossless_gpu.checksums(news).tolist() != [int(reference.checksum(new[span])) for span in spans]:
         return False
-    return all(int(lossless_gpu.checksum(base[start:])) == int(reference.checksum(new[start:])) for start in (0, 1))
+    bodies = [reference.encode(new[span], old[span], True) for span in spans[:4]]
+    expected = torch.cat(bodies[:3])
+    out = new.new_zeros(len(expected) // 4 * 4 + 4, device=device)
+    sizes = out.new_zeros(4, dtype=torch.int64)
+    for first, stop in ((0, 1), (1, 4)):
+        lossless_gpu.append_bodies(news[first:stop], olds[first:stop], True, sizes, first, out)
+    return sizes.tolist() == list(map(len, bodies)) and torch.equal(out[: len(expected)].cpu(), expected)
 
 
 def _header(body_checksum: Tensor, result_checksum: Tensor) -> Tensor:
@@ -164,12 +217,18 @@ def _header(body_checksum: Tensor, result_checksum: Tensor) -> Tensor:
 
 def _bytes(name: str, tensor: Tensor) -> Tensor:
     """Return a uint8 view that does not share the tensor's version counter."""
+    _check(name, tensor, tensor.device)
+    # A contiguous tensor of less than two elements can have any stride, but `view` requires 1.
+    return tensor.data.as_strided(tensor.shape, (1,)).view(torch.uint8)
+
+
+def _check(name: str, tensor: Tensor, device: torch.device) -> None:
     if tensor.dim() != 1 or not tensor.is_contiguous():
         raise ValueError(
             f"{name} must be one-dimensional and contiguous, got {_describe(tensor)} with strides {tensor.stride()}."
         )
-    # A contiguous tensor of less than two elements can have any stride, but `view` requires 1.
-    return tensor.data.as_strided(tensor.shape, (1,)).view(torch.uint8)
+    if tensor.device != device:  # Triton cannot check the addresses in a table.
+        raise ValueError(f"{name} must be on {device}, got {_describe(tensor)}.")
 
 
 def _describe(tensor: Tensor) -> str:

@@ -1,8 +1,10 @@
 """The Triton kernels of the lossless codec. `compression/lossless_reference.py` defines the format.
 
-Program i works on block i of flat uint8 tensors. Triton cannot compact values in registers, so a program lists
-positions in its row of a scratch tensor, and then reads them back in chunks. No kernel is specialized on a length or on
-the alignment of a caller's tensor, so the variants that the self-test has checked are the only ones below 2 GiB.
+A program works on one block of flat uint8 tensors. Triton cannot compact values in registers, so it lists positions in
+its row of a scratch tensor, and then reads them back in chunks. No kernel is specialized on a length or on the
+alignment of a caller's tensor, so the variants that the self-test has checked are the only ones below 2 GiB.
+
+A launch that hashes or encodes covers `count` tensors. The first is an argument, and `table` locates the others.
 """
 
 from __future__ import annotations
@@ -15,14 +17,15 @@ ELEMENTS = tl.constexpr(4096)  # of a block of 16-bit floats
 WORDS = tl.constexpr(1024)  # of a block, for the checksum
 CHUNK = tl.constexpr(512)  # values that a program holds in registers. A block usually has about as many changes.
 RICE = tl.constexpr(1664)
+# A row of the table: a tensor's first program, its length, and how far its new and old bytes are from the first's.
+PROGRAM, NBYTES, NEW, OLD, COLUMNS = map(tl.constexpr, range(5))
 
 
-@triton.jit(do_not_specialize=["nbytes", "stride"], do_not_specialize_on_alignment=["data", "totals"])
-def checksum(data: tl.tensor, nbytes: tl.tensor, stride: tl.tensor, totals: tl.tensor) -> None:
-    """Add a block's length and mixed words to its row's total. The sum wraps around, so the order does not matter."""
-    row = tl.program_id(1).to(tl.int64)
-    data += row * stride
-    block, first, length = _block(nbytes)
+@triton.jit(do_not_specialize=["nbytes", "count"], do_not_specialize_on_alignment=["data", "table", "totals"])
+def checksum(data: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor, totals: tl.tensor) -> None:
+    """Add a block's length and mixed words to its tensor's total. The sum wraps around, so any order gives the same."""
+    index, block, size, data, _old = _find(data, data, nbytes, table, count)
+    first, length = _span(block, size)
     word = tl.arange(0, WORDS)
     if (data.to(tl.int64) % 8 == 0) & (length % 8 == 0):
         x = tl.load((data + first).to(tl.pointer_type(tl.uint64)) + word, 8 * word < length, 0)
@@ -32,63 +35,78 @@ def checksum(data: tl.tensor, nbytes: tl.tensor, stride: tl.tensor, totals: tl.t
     x = (x ^ (x >> 30)) * 0xBF58476D1CE4E5B9
     x = (x ^ (x >> 27)) * 0x94D049BB133111EB
     mixed = (x ^ (x >> 31)).to(tl.int64, bitcast=True)
-    tl.atomic_add(totals + row, length + tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
+    tl.atomic_add(totals + index, length + tl.sum(tl.where(8 * word < length, mixed, 0)), sem="relaxed")
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old", "total"])
-def measure_raw(new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, total: tl.tensor) -> None:
+@triton.jit(do_not_specialize=["nbytes", "count"], do_not_specialize_on_alignment=["new", "old", "table", "totals"])
+def measure_raw(
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor, sizes: tl.tensor,
+    totals: tl.tensor,
+) -> None:  # fmt: skip
     """Store the size of a block that cannot be coded: its length if it has changed, and otherwise 0."""
-    block, first, length = _block(nbytes)
+    index, block, tensor_bytes, new, old = _find(new, old, nbytes, table, count)
+    first, length = _span(block, tensor_bytes)
     byte = tl.arange(0, BLOCK_BYTES)
     changed = tl.load(new + first + byte, byte < length, 0) != tl.load(old + first + byte, byte < length, 0)
-    _store_size(sizes, total, block, tl.max(tl.where(changed, length, 0)))
+    _store_size(sizes, totals + index, block, tl.max(tl.where(changed, length, 0)))
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old", "total"])
+@triton.jit(do_not_specialize=["nbytes", "count"], do_not_specialize_on_alignment=["new", "old", "table", "totals"])
 def measure_codes(
-    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, total: tl.tensor, positions: tl.tensor,
-    layouts: tl.tensor,
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor, sizes: tl.tensor,
+    totals: tl.tensor, positions: tl.tensor, layouts: tl.tensor,
 ) -> None:  # fmt: skip
-    """Store a block's size, the positions of its changes, and its layout: (count, start of the binary part)."""
-    block, first, length = _block(nbytes)
-    positions += block * ELEMENTS
+    """Store a block's size, the positions of its changes, and its layout: (changes, start of the binary part)."""
+    index, block, tensor_bytes, new, old = _find(new, old, nbytes, table, count)
+    first, length = _span(block, tensor_bytes)
+    positions += _program() * ELEMENTS
     element = tl.arange(0, ELEMENTS)
     changed = _differences(new + first, old + first, element, 2 * element < length) != 0
-    count = _append(positions, 0, ELEMENTS, element, changed)
+    changes = _append(positions, 0, ELEMENTS, element, changed)
     tl.debug_barrier()  # threads read positions that other threads wrote
 
     unary_bits = 0
     binary_bits = 0
-    for done in range(0, count, CHUNK):
-        unary_length, binary_length, _width, _field = _codes(new + first, old + first, positions, done, count)
+    for done in range(0, changes, CHUNK):
+        unary_length, binary_length, _width, _field = _codes(new + first, old + first, positions, done, changes)
         unary_bits += tl.sum(unary_length)
         binary_bits += tl.sum(binary_length)
     binary_start = 2 + tl.cdiv(unary_bits, 8)
-    _store_size(sizes, total, block, tl.where(count > 0, tl.minimum(binary_start + tl.cdiv(binary_bits, 8), length), 0))
-    tl.store(layouts + 2 * block, count)
-    tl.store(layouts + 2 * block + 1, binary_start)
+    size = tl.where(changes > 0, tl.minimum(binary_start + tl.cdiv(binary_bits, 8), length), 0)
+    _store_size(sizes, totals + index, block, size)
+    tl.store(layouts + 2 * _program(), changes)
+    tl.store(layouts + 2 * _program() + 1, binary_start)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new", "old"])
+@triton.jit(
+    do_not_specialize=["nbytes", "count", "earlier", "capacity"],
+    do_not_specialize_on_alignment=["new", "old", "table", "totals", "words"],
+)
 def write_codes(
-    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, positions: tl.tensor, layouts: tl.tensor,
-    ends: tl.tensor, words: tl.tensor,
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor, sizes: tl.tensor,
+    ends: tl.tensor, totals: tl.tensor, earlier: tl.tensor, capacity: tl.tensor, words: tl.tensor,
+    positions: tl.tensor, layouts: tl.tensor,
 ) -> None:  # fmt: skip
-    """Write a coded block to the body, given as zeroed int32 words. `ends` is the cumulative sum of `sizes`."""
-    block, first, length = _block(nbytes)
-    positions += block * ELEMENTS
-    size = tl.load(sizes + block)
-    if (size > 0) & (size < length):
-        start = _bitmap_bytes(nbytes) + tl.load(ends + block) - size
-        count = tl.load(layouts + 2 * block)
+    """Write a coded block to zeroed int32 words, unless its body ends beyond `capacity` bytes.
+
+    `ends` is the cumulative sum of `sizes`. `totals` has the sizes of `earlier` bodies, and then those of this launch.
+    """
+    index, block, tensor_bytes, new, old = _find(new, old, nbytes, table, count)
+    first, length = _span(block, tensor_bytes)
+    positions += _program() * ELEMENTS
+    size = tl.load(sizes + _program())
+    body, stop = _body_span(totals, earlier + index)
+    if (size > 0) & (size < length) & (stop <= capacity):
+        start = body + _part_start(sizes, ends, block, tensor_bytes)
+        changes = tl.load(layouts + 2 * _program())
         unary_bit = 8 * (start + 2)
-        binary_bit = 8 * (start + tl.load(layouts + 2 * block + 1))
-        _write_bits(words, 8 * start, count, count > 0)
-        for done in range(0, count, CHUNK):
-            unary_length, binary_length, width, field = _codes(new + first, old + first, positions, done, count)
+        binary_bit = 8 * (start + tl.load(layouts + 2 * _program() + 1))
+        _write_bits(words, 8 * start, changes, changes > 0)
+        for done in range(0, changes, CHUNK):
+            unary_length, binary_length, width, field = _codes(new + first, old + first, positions, done, changes)
             valid = unary_length > 0
             _write_bits(words, unary_bit + tl.cumsum(unary_length) - width - 1, (1 << width) + 1, valid)
             _write_bits(words, binary_bit + tl.cumsum(binary_length) - binary_length, field, valid)
@@ -96,35 +114,63 @@ def write_codes(
             binary_bit += tl.sum(binary_length)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["new"])
-def write_bytes(new: tl.tensor, nbytes: tl.tensor, sizes: tl.tensor, ends: tl.tensor, body: tl.tensor) -> None:
-    """Write the bitmap, the raw blocks and the sizes."""
-    block, first, length = _block(nbytes)
-    blocks = tl.num_programs(0)
-    if block % 8 == 0:
-        bit = tl.arange(0, 8)
-        flags = tl.load(sizes + block + bit, block + bit < blocks, 0) > 0
-        tl.store(body + block // 8, tl.sum(flags.to(tl.int32) << bit).to(tl.uint8))
-    parts = body + _bitmap_bytes(nbytes)
-    size = tl.load(sizes + block)
-    if size == length:
-        _copy(new + first, parts + tl.load(ends + block) - size, length)
-    if size > 0:
-        entry = parts + tl.load(ends + blocks + block) - 2
-        tl.store(entry, size.to(tl.uint8))
-        tl.store(entry + 1, (size >> 8).to(tl.uint8))
+@triton.jit(
+    do_not_specialize=["nbytes", "count", "earlier", "capacity"],
+    do_not_specialize_on_alignment=["new", "old", "table", "totals", "out"],
+)
+def write_bytes(
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor, sizes: tl.tensor,
+    ends: tl.tensor, totals: tl.tensor, earlier: tl.tensor, capacity: tl.tensor, out: tl.tensor,
+) -> None:  # fmt: skip
+    """Write the bitmap, the raw blocks and the sizes of the bodies that `write_codes` has begun."""
+    index, block, tensor_bytes, new, old = _find(new, old, nbytes, table, count)
+    first, length = _span(block, tensor_bytes)
+    remaining = tl.cdiv(tensor_bytes, BLOCK_BYTES) - block  # with this one
+    body, stop = _body_span(totals, earlier + index)
+    if stop <= capacity:
+        if block % 8 == 0:
+            bit = tl.arange(0, 8)
+            flags = tl.load(sizes + _program() + bit, bit < remaining, 0) > 0
+            tl.store(out + body + block // 8, tl.sum(flags.to(tl.int32) << bit).to(tl.uint8))
+        size = tl.load(sizes + _program())
+        if size == length:
+            _copy(new + first, out + body + _part_start(sizes, ends, block, tensor_bytes), length)
+        if size > 0:
+            entry_end = ends + tl.num_programs(0) + _program()
+            entry = out + stop - (tl.load(entry_end + remaining - 1) - tl.load(entry_end)) - 2
+            tl.store(entry, size.to(tl.uint8))
+            tl.store(entry + 1, (size >> 8).to(tl.uint8))
 
 
 @triton.jit
 def _store_size(sizes: tl.tensor, total: tl.tensor, block: tl.tensor, size: tl.tensor) -> None:
-    """Store the sizes of a block and of its entry in the table, and add them and the bitmap's bytes to `total`.
+    """Store the sizes of a block and of its entry at the body's end, and add them and the bitmap's bytes to `total`.
 
-    The entries follow all blocks in `sizes`, as in the body, so that one cumulative sum locates both.
+    The entries follow all blocks in `sizes`, so that one cumulative sum locates both.
     """
     entry = 2 * (size > 0).to(tl.int64)
-    tl.store(sizes + block, size)
-    tl.store(sizes + tl.num_programs(0) + block, entry)
+    tl.store(sizes + _program(), size)
+    tl.store(sizes + tl.num_programs(0) + _program(), entry)
     tl.atomic_add(total, size + entry + (block % 8 == 0).to(tl.int64), sem="relaxed")
+
+
+@triton.jit
+def _body_span(totals: tl.tensor, index: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
+    """Return where a body starts and stops, after all earlier ones."""
+    sums = tl.zeros((CHUNK,), tl.int64)
+    for done in range(0, index, CHUNK):
+        other = done + tl.arange(0, CHUNK)
+        sums += tl.load(totals + other, other < index, 0)
+    start = tl.sum(sums)
+    return start, start + tl.load(totals + index)
+
+
+@triton.jit
+def _part_start(sizes: tl.tensor, ends: tl.tensor, block: tl.tensor, nbytes: tl.tensor) -> tl.tensor:
+    """Return where this program's block starts in its body."""
+    own = _program()
+    first = own - block
+    return _bitmap_bytes(nbytes) + tl.load(ends + own) - tl.load(sizes + own) - tl.load(ends + first - 1, first > 0, 0)
 
 
 @triton.jit
@@ -160,52 +206,59 @@ def _write_bits(words: tl.tensor, offset: tl.tensor, field: tl.tensor, valid: tl
 # -- decoding ------------------------------------------------------------------------------------------------------
 
 
-@triton.jit(do_not_specialize=["body_bytes", "nbytes"], do_not_specialize_on_alignment=["body"])
-def locate(body: tl.tensor, body_bytes: tl.tensor, nbytes: tl.tensor, spans: tl.tensor) -> None:
-    """Store (start, size) of all blocks, in a single program. The size is 0 if a block is not within the body."""
-    blocks = tl.cdiv(nbytes.to(tl.int64), BLOCK_BYTES).to(tl.int32)
-    entry = body_bytes.to(tl.int64)
-    for done in range(0, blocks, CHUNK):
-        entry -= 2 * tl.sum(_load_bits(body, done + tl.arange(0, CHUNK), tl.minimum(body_bytes, _bitmap_bytes(nbytes))))
-
-    start = _bitmap_bytes(nbytes)
-    for done in range(0, blocks, CHUNK):
-        block = done + tl.arange(0, CHUNK)
-        flag = _load_bits(body, block, body_bytes)
-        size = flag * _load_bytes(body, tl.maximum(entry + 2 * (tl.cumsum(flag) - 1), 0), body_bytes, 2).to(tl.int32)
-        end = start + tl.cumsum(size)
-        tl.store(spans + 2 * block, end - size, block < blocks)
-        tl.store(spans + 2 * block + 1, tl.where(end <= body_bytes, size, 0), block < blocks)
-        entry += 2 * tl.sum(flag)
-        start += tl.sum(size)
+@triton.jit(do_not_specialize=["body_bytes", "nbytes", "is_half"], do_not_specialize_on_alignment=["body", "base"])
+def decode(
+    body: tl.tensor, body_bytes: tl.tensor, base: tl.tensor, nbytes: tl.tensor, is_half: tl.tensor, ones: tl.tensor
+) -> None:
+    """Apply a block to `base`. `ones` is scratch memory for the positions of the unary part's ones."""
+    block = _program()
+    first, length = _span(block, nbytes)
+    if _load_bits(body, block, body_bytes) != 0:
+        start, size = _locate(body, body_bytes, block, nbytes)
+        if size == length:
+            _copy(body + start, base + first, length)
+        if (is_half != 0) & (size > 2) & (size < length):
+            _apply_code(body + start, size, ones + block * 2 * ELEMENTS, _int16(base + first), length // 2)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["body", "base"])
-def decode_raw(body: tl.tensor, spans: tl.tensor, base: tl.tensor, nbytes: tl.tensor) -> None:
-    """Copy a block to `base` if it is raw."""
-    block, first, length = _block(nbytes)
-    if tl.load(spans + 2 * block + 1) == length:
-        _copy(body + tl.load(spans + 2 * block), base + first, length)
+@triton.jit
+def _locate(body: tl.tensor, body_bytes: tl.tensor, block: tl.tensor, nbytes: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
+    """Return the start and the size of a changed block. The size is 0 if the block is not within the body.
+
+    Each program adds the sizes before its own, which saves a launch. In a chunk of the cache, they have at most 8 KiB.
+    """
+    bitmap_bytes = tl.minimum(body_bytes, _bitmap_bytes(nbytes)).to(tl.int32)
+    changed = tl.zeros((CHUNK,), tl.int32)
+    changed_before = tl.zeros((CHUNK,), tl.int32)
+    for done in range(0, bitmap_bytes, CHUNK):
+        byte = done + tl.arange(0, CHUNK)
+        flags = tl.load(body + byte, byte < bitmap_bytes, 0).to(tl.int32)
+        changed += _count_ones(flags)
+        changed_before += _count_ones(_lowest(flags, tl.minimum(tl.maximum(block.to(tl.int32) - 8 * byte, 0), 8)))
+    entries = body_bytes.to(tl.int64) - 2 * tl.sum(changed)
+    own = tl.sum(changed_before)
+
+    sums = tl.zeros((CHUNK,), tl.int64)
+    for done in range(0, own, CHUNK):
+        other = done + tl.arange(0, CHUNK)
+        sums += _load_uint16(body + entries + 2 * other, other < tl.where(entries >= 0, own, 0))
+    start = _bitmap_bytes(nbytes) + tl.sum(sums)
+    size = _load_uint16(body + entries + 2 * own, entries >= 0)
+    return start, tl.where(start + size <= body_bytes, size, 0)
 
 
-@triton.jit(do_not_specialize=["nbytes"], do_not_specialize_on_alignment=["body", "base"])
-def decode_codes(body: tl.tensor, spans: tl.tensor, base: tl.tensor, nbytes: tl.tensor, ones: tl.tensor) -> None:
-    """Apply a block to `base` if it is coded. `ones` is scratch memory for the positions of the unary part's ones."""
-    block, first, length = _block(nbytes)
-    ones += block * 2 * ELEMENTS
-    code = body + tl.load(spans + 2 * block)
-    size = tl.load(spans + 2 * block + 1).to(tl.int32)
-    if (size > 2) & (size < length):
-        count = tl.minimum(tl.load(code).to(tl.int32) + 256 * tl.load(code + 1).to(tl.int32), ELEMENTS)
-        found = 0
-        done = 0
-        while (2 * count > found) & (8 * size > done):
-            bit = done + tl.arange(0, CHUNK)
-            found = _append(ones, found, 2 * count, bit, _load_bits(code + 2, bit, size - 2) != 0)
-            done += CHUNK
-        tl.debug_barrier()  # threads read positions that other threads wrote
-        if (count > 0) & (2 * count <= found):
-            _apply_changes(code, size, ones, count, _int16(base + first), length // 2)
+@triton.jit
+def _apply_code(code: tl.tensor, size: tl.tensor, ones: tl.tensor, base: tl.tensor, elements: tl.tensor) -> None:
+    count = tl.minimum(_load_uint16(code, size > 2), ELEMENTS)
+    found = 0
+    done = 0
+    while (2 * count > found) & (8 * size > done):
+        bit = done + tl.arange(0, CHUNK)
+        found = _append(ones, found, 2 * count, bit, _load_bits(code + 2, bit, size - 2) != 0)
+        done += CHUNK
+    tl.debug_barrier()  # threads read positions that other threads wrote
+    if (count > 0) & (2 * count <= found):
+        _apply_changes(code, size, ones, count, base, elements)
 
 
 @triton.jit
@@ -238,15 +291,50 @@ def _load_bits(data: tl.tensor, bit: tl.tensor, nbytes: tl.tensor) -> tl.tensor:
     return (tl.load(data + (bit >> 3), (bit >> 3) < nbytes, 0).to(tl.int32) >> (bit & 7)) & 1
 
 
+@triton.jit
+def _load_uint16(data: tl.tensor, valid: tl.tensor) -> tl.tensor:
+    return tl.load(data, valid, 0).to(tl.int32) + 256 * tl.load(data + 1, valid, 0).to(tl.int32)
+
+
+@triton.jit
+def _count_ones(byte: tl.tensor) -> tl.tensor:
+    pairs = byte - ((byte >> 1) & 0x55)
+    nibbles = (pairs & 0x33) + ((pairs >> 2) & 0x33)
+    return (nibbles + (nibbles >> 4)) & 0x0F
+
+
 # -- shared --------------------------------------------------------------------------------------------------------
 
 
 @triton.jit
-def _block(nbytes: tl.tensor) -> tuple[tl.tensor, tl.tensor, tl.tensor]:
-    """Return the index, the first byte and the length of this program's block."""
-    block = tl.program_id(0).to(tl.int64)
+def _program() -> tl.tensor:
+    return tl.program_id(0).to(tl.int64)
+
+
+@triton.jit
+def _find(
+    new: tl.tensor, old: tl.tensor, nbytes: tl.tensor, table: tl.tensor, count: tl.tensor
+) -> tuple[tl.tensor, tl.tensor, tl.tensor, tl.tensor, tl.tensor]:
+    """Return the index of this program's tensor, its block in that tensor, and the tensor's length and pointers."""
+    index = 0 * count
+    stop = count
+    while index + 1 < stop:
+        middle = (index + stop) // 2
+        has_begun = tl.load(table + middle * COLUMNS + PROGRAM) <= _program()
+        index = tl.where(has_begun, middle, index)
+        stop = tl.where(has_begun, stop, middle)
+    row = table + index * COLUMNS
+    is_listed = index > 0
+    block = _program() - tl.load(row + PROGRAM, is_listed, 0)
+    length = tl.where(is_listed, tl.load(row + NBYTES, is_listed, 0), nbytes.to(tl.int64))
+    return index, block, length, new + tl.load(row + NEW, is_listed, 0), old + tl.load(row + OLD, is_listed, 0)
+
+
+@triton.jit
+def _span(block: tl.tensor, nbytes: tl.tensor) -> tuple[tl.tensor, tl.tensor]:
+    """Return the first byte and the length of a block."""
     first = block * BLOCK_BYTES
-    return block, first, tl.minimum(nbytes - first, BLOCK_BYTES).to(tl.int32)
+    return first, tl.minimum(nbytes - first, BLOCK_BYTES).to(tl.int32)
 
 
 @triton.jit

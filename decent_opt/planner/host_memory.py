@@ -10,8 +10,11 @@ from typing import NamedTuple
 
 from decent_opt.planner import memory
 from decent_opt.planner.job import BFLOAT16, Job
+from decent_opt.planner.message_sizes import weight_bits
 
 MAX_MICRO_BATCHES = 128  # after which quantized gradients are sent, as in `allreduce/sharded/held.py`
+KEPT_BYTES = 2**27  # of encoded weight differences, as in `allreduce/sharded/differences.py`
+KEPT_SHARE = 0.25  # of the shard, if that is less
 AVERAGE_MASKS = 0.5  # bytes per parameter of a compressed average's four bit masks
 AVERAGE_MESSAGES = 1.5  # bytes per parameter of its 6-bit messages, sent and received, if all crossed the network
 SLAB = 2**28  # bytes that are pinned at once, as in `collectives/memory.py`
@@ -42,8 +45,15 @@ def cache(job: Job) -> HostUse:
         changed = job.scattered_bytes / job.gpus_per_host if job.uses_zero else model  # FSDP2 caches whole layers
         loaded = others * job.all_gather_bytes
         holds = job.reductions - 1
-    # The rank's previous shard is read twice: to measure the difference, and to encode it.
-    return HostUse(cached + min(holds, 1) * sums, loaded + 2 * own + holds * sums, changed + holds * sums)
+    previous = (1 + _encoded_twice(job, own)) * own
+    return HostUse(cached + min(holds, 1) * sums, loaded + previous + holds * sums, changed + holds * sums)
+
+
+def _encoded_twice(job: Job, shard_bytes: float) -> float:
+    """Return the share of a rank's differences that it cannot keep until they are sent. Raw ones need no base."""
+    differences = job.trained / job.workers * weight_bits(job) / 8
+    kept = min(KEPT_BYTES, KEPT_SHARE * shard_bytes)
+    return 0.0 if job.precision == "fp32" or differences <= kept else 1 - kept / differences
 
 
 def cache_budget(nbytes: float) -> float:

@@ -21,19 +21,22 @@ from tests.helpers.weights import same_bytes, stepped
 pytestmark = pytest.mark.emulated
 
 
-def compare(module: Any, name: str, *arguments: Any, max_different: float = 0.0) -> list[Any]:
+def compare(
+    module: Any, name: str, *arguments: Any, max_different: float = 0.0, counts_launches: bool = False
+) -> list[Any]:
     """Compare a launcher with its stand-in, and return the real one's arguments after the call, and its result."""
 
-    def call() -> tuple[list[Any], int]:
+    def call() -> tuple[list[Any], tuple[int, int]]:
         copies = [value.clone() if isinstance(value, Tensor) else value for value in arguments]
         with counted() as counts:
             result = getattr(module, name)(*copies)
-        return [*copies, result], counts.syncs.total()
+        return [*copies, result], (counts.syncs.total(), counts.launches * counts_launches)
 
-    found, syncs = call()
+    call()  # It uploads the tables.
+    found, work = call()
     with launched() as variants:
-        expected, expected_syncs = call()
-    assert variants and syncs == expected_syncs
+        expected, expected_work = call()
+    assert variants and work == expected_work
     for ours, real in zip(found, expected, strict=True):
         if isinstance(real, Tensor):
             assert (ours.shape, ours.dtype, ours.device) == (real.shape, real.dtype, real.device)
@@ -60,11 +63,16 @@ def test_hadamard_stand_ins_match_the_kernels(bits: int, dtype: torch.dtype) -> 
 @pytest.mark.parametrize("is_half", [True, False])
 def test_lossless_stand_ins_match_the_kernels(is_half: bool) -> None:
     new, old = (tensor.to(DEVICE).view(torch.uint8) for tensor in stepped(5000))
-    compare(lossless_gpu, "checksum", new)
-    compare(lossless_gpu, "checksum", new.view(4, -1))
-    for name in ("body_bytes", "encode_padded", "encode"):
-        body = compare(lossless_gpu, name, new, old, is_half)[-1]
-    assert same_bytes(compare(lossless_gpu, "decode_", body, old, is_half)[1], new)
+    news, olds = (list(tensor.split([9000, 6, 994])) for tensor in (new, old))
+    compare(lossless_gpu, "checksums", [new], counts_launches=True)
+    compare(lossless_gpu, "checksums", news, counts_launches=True)
+    totals = torch.tensor([5, 0, 0, 0], device=DEVICE)
+    for room in (9008, 10100):
+        compare(
+            lossless_gpu, "append_bodies", news, olds, is_half, totals, 1, new.new_zeros(room), counts_launches=True
+        )
+    body = compare(lossless_gpu, "encode", new, old, is_half, counts_launches=True)[-1]
+    assert same_bytes(compare(lossless_gpu, "decode_", body, old, is_half, counts_launches=True)[1], new)
 
 
 def store_through_a_table(x: Tensor, side: torch.cuda.Stream, is_correct: bool) -> None:

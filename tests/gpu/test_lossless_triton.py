@@ -40,14 +40,26 @@ def round_trip(new: Tensor, old: Tensor, offset: int = 0) -> None:
 
 def test_the_self_test_accepts_only_correct_kernels() -> None:
     assert lossless._self_test(DEVICE)
-    with mock.patch.object(lossless_gpu, "decode_"):
-        assert not lossless._self_test(DEVICE)
+    for launcher in ("decode_", "checksums", "append_bodies"):
+        with mock.patch.object(lossless_gpu, launcher):
+            assert not lossless._self_test(DEVICE)
 
 
 @pytest.mark.parametrize("numel", [0, 1, BLOCK + 3])
 def test_rows_have_the_checksums_that_they_have_alone(numel: int) -> None:
     rows = stepped(6 * (numel + 1))[0].to(DEVICE).view(6, -1)[1::2, 1:]
-    assert lossless.checksums(rows).tolist() == [int(lossless.checksum(row)) for row in rows]
+    assert lossless.checksums(list(rows)).tolist() == [int(lossless.checksum(row)) for row in rows]
+
+
+def test_one_launch_hashes_separate_tensors_of_any_length_and_dtype() -> None:
+    data = [random_bytes(nbytes) for nbytes in (0, 2 * BLOCK + 2, 0, 0, 7, 4 * BLOCK, 12, 0)]
+    tensors = [one.to(DEVICE) for one in data]
+    tensors[1] = tensors[1].view(torch.bfloat16)
+    assert lossless.checksums(tensors).tolist() == [int(lossless_reference.checksum(one)) for one in data]
+    with pytest.raises(ValueError, match="tensors must be one-dimensional and contiguous"):
+        lossless.checksums([tensors[1], tensors[5][::2]])
+    with pytest.raises(ValueError, match="tensors must be on"):
+        lossless.checksums([tensors[1], tensors[5].to("meta")])
 
 
 def test_all_kinds_of_blocks_share_an_unaligned_message() -> None:
@@ -79,21 +91,40 @@ def test_a_unary_part_may_have_more_bits_than_int16_counts() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.uint8], ids=str)
-def test_a_body_of_a_known_size_equals_that_of_a_message(dtype: torch.dtype) -> None:
-    new, old = (tensor.view(dtype).to(DEVICE) for tensor in mixed())
-    body = new.new_empty(int(lossless.body_bytes(new, old)), dtype=torch.uint8)
-    lossless.encode_body(new, old, body)
-    assert same_bytes(body, encode_in_torch(new, old)[lossless.HEADER_BYTES :])
+@pytest.mark.parametrize("missing", [0, 1])
+def test_bodies_equal_those_of_messages_as_far_as_they_fit(dtype: torch.dtype, missing: int) -> None:
+    pairs = [stepped(5), mixed(), (stepped(9)[0],) * 2, stepped(8 * BLOCK + 1, 1e-7), stepped(BLOCK + 7)]
+    new, old = ([pair[side].view(dtype) for pair in pairs] for side in (0, 1))
+    expected = [
+        lossless_reference.encode(one.view(torch.uint8), other.view(torch.uint8), dtype == torch.bfloat16)
+        for one, other in zip(new, old, strict=True)
+    ]
+    room = lossless.Bodies.room_for(sum(map(len, expected)) - 8 * missing)
+    memory = torch.full((room + 16,), 7, dtype=torch.uint8, device=DEVICE)
+    bodies = lossless.Bodies(memory[:room], len(pairs))
+    for batch in (slice(2), slice(2, None)):
+        bodies.append(*([tensor.to(DEVICE) for tensor in side[batch]] for side in (new, old)))
+    assert bodies.sizes.tolist() == list(map(len, expected))
+    found = bodies.split(bodies.sizes.tolist())
+    assert len(found) == len(pairs) - missing
+    assert all(map(same_bytes, found, expected))
+    assert memory[room:].tolist() == [7] * 16
 
 
-def test_more_blocks_than_a_chunk_are_located() -> None:
-    sizes = random_bytes(2051).long() % 3
-    bitmap = sum(1 << block for block, size in enumerate(sizes.tolist()) if size).to_bytes(257, "little")
+@pytest.mark.long
+def test_blocks_are_located_after_more_bytes_of_flags_and_more_sizes_than_a_chunk() -> None:
+    blocks = 8 * 512 + 11
+    sizes = random_bytes(blocks).long() % 3  # too short to change anything
+    checked = [0, 700, 1601, blocks - 1]
+    sizes[checked] = 2 * BLOCK
+    bitmap = sum(1 << block for block, size in enumerate(sizes.tolist()) if size).to_bytes(-(-blocks // 8), "little")
+    parts = random_bytes(int(sizes.sum()))
     table = sizes[sizes > 0].short().view(torch.uint8)
-    body = torch.cat([table.new_tensor(list(bitmap)), random_bytes(int(sizes.sum())), table]).to(DEVICE)
-    spans = body.new_empty((len(sizes), 2), dtype=torch.int64)
-    lossless_gpu._kernels().locate[(1,)](body, len(body), 2 * BLOCK * len(sizes), spans, **lossless_gpu._OPTIONS)
-    assert torch.equal(spans.cpu(), torch.stack([len(bitmap) + sizes.cumsum(0) - sizes, sizes], 1))
+    body = torch.cat([table.new_tensor(list(bitmap)), parts, table]).to(DEVICE)
+    base = body.new_zeros(blocks, 2 * BLOCK)
+    lossless_gpu.decode_(body, base.view(-1), is_half=False)
+    expected = parts.split(sizes.tolist())
+    assert all(same_bytes(base[block], expected[block]) for block in checked)
 
 
 def test_a_damaged_message_writes_only_to_the_base() -> None:

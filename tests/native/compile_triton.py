@@ -58,6 +58,10 @@ def launch_lossless() -> None:
             data = torch.empty(2 * number, dtype=torch.uint8)[number:]
             lossless_gpu.checksum(data)
             lossless_gpu.encode(data, data, is_half)
+            lossless_gpu.checksums([data] * min(number, 16))
+            totals = torch.zeros(2 * number + 1, dtype=torch.int64)[1:]
+            out = torch.zeros(4 * number + 4, dtype=torch.uint8)[4:]
+            lossless_gpu.append_bodies([data] * min(number, 16), [data] * min(number, 16), is_half, totals, number, out)
             lossless_gpu.decode_(data, data, is_half)
 
 

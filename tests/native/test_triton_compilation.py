@@ -59,7 +59,7 @@ def test_compressor_kernels_compile(compiled: Variants, case: str) -> None:
 
 def test_lossless_kernels_compile(compiled: Variants) -> None:
     variants = compiled["lossless"]
-    assert len(variants) == len({variant["kernel"] for variant in variants}) == 8
+    assert len(variants) == len({variant["kernel"] for variant in variants}) == 6
     assert max(variant["spilled_bytes"] for variant in variants) <= 32  # a few scalars, but no tensor
 
 

@@ -6,6 +6,7 @@ With FSDP2, their call stacks are:
       CachedAllGather.gather_          all_gather.py
         FastPath.prepare               fast_path.py
         PlannedUpdates.exchange        planned_updates.py
+        Differences.measure, write     differences.py
         checksum, encode, decode_      compression/lossless.py; `lossless_reference.py` defines the format
         send_and_receive               communication/transport.py
         Host.all_gather_               host.py

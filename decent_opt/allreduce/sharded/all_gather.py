@@ -25,10 +25,11 @@ import torch
 from torch import Tensor
 
 from decent_opt.allreduce.sharded.cache import Piece, Pieces, Segments, WeightCache, chunks_of, pieces_of, split
+from decent_opt.allreduce.sharded.differences import Reader, to_integers
 from decent_opt.allreduce.sharded.fast_path import FastPath, Sources
 from decent_opt.allreduce.sharded.group import Operation, ShardGroup
 from decent_opt.allreduce.sharded.host import stages
-from decent_opt.allreduce.sharded.planned_updates import PlannedUpdates, Reader, to_integers
+from decent_opt.allreduce.sharded.planned_updates import PlannedUpdates
 from decent_opt.collectives.memory import MemoryPool
 from decent_opt.collectives.meter import Meter
 from decent_opt.communication.side_stream import SideWork
@@ -87,14 +88,22 @@ class CachedAllGather:
         by_stage = stages((group.host, *group.other_hosts), output)
         loads = [SideWork(_COPIES, device, partial(self._load, shards, pieces, hosts)) for hosts in by_stage]
         # 2. and 3.
-        stores = self._update_and_store_(shards, pieces, is_planned, loads[-1].wait) if needs_update else []
+        stores: list[SideWork] = []
+        stored: set[Piece] = set()
+        if needs_update:
+            stores, stored = self._update_and_store_(shards, pieces, is_planned, loads[-1].wait)
         # 4.
         for hosts, load in zip(by_stage, loads, strict=True):
             load.wait()
             self._gather_inside_host_(output, hosts, shard if group.host in hosts else None)
 
-        if is_planned:
-            self._planned.note_used(shards)
+        if not needs_update:
+            self._planned.note_used([shards])
+        elif is_planned:  # One launch serves both the verification and the cache.
+            own = zip(pieces, self._planned.note_used(rows for _, rows in split(shards, pieces)), strict=True)
+            self._cache.note_checksums(pair for pair in own if pair[0] in stored)
+        else:
+            self._note_checksums({piece: own for piece, own in split(shards[group.rank], pieces) if piece in stored})
         for store in stores:
             store.wait()
         if follows_plan:
@@ -103,13 +112,15 @@ class CachedAllGather:
     @torch.no_grad()
     def remember(self, key: Hashable, buffer: Tensor) -> None:
         """Keep this rank's shard of a flat buffer as the base of its difference in `refresh_`."""
-        self._cache.use_current_stream(buffer.device)
-        self._cache.store(self._pieces_in(key, buffer), self._group.rank, self._rows(buffer)[self._group.rank])
+        self.preload(key, self._group.rank, self._rows(buffer)[self._group.rank])
 
     def preload(self, key: Hashable, owner: int, shard: Tensor) -> None:
         """Cache a segment before its first all-gather. Its owner and counterparts must preload the same or nothing."""
         self._cache.use_current_stream(shard.device)
-        self._cache.store(self._pieces_of(((key, len(shard)),), shard.dtype), owner, shard)
+        pieces = self._pieces_of(((key, len(shard)),), shard.dtype)
+        self._cache.store(pieces, owner, shard)
+        if owner == self._group.rank:
+            self._note_checksums(dict(split(shard, pieces)))
 
     def refresh_(self, buffers: Mapping[Any, Tensor]) -> None:
         """Like `gather_`, for flat buffers that hold the other ranks' previous shards, which then need no cache."""
@@ -124,25 +135,26 @@ class CachedAllGather:
         """Plan the refresh of these buffers, given by key in the expected order. Collective."""
         group = self._group
         planned = self._planned
-        self._live = {}
-        measured = []
+        parts: dict[Piece, Tensor] = {}
         for key, buffer in buffers.items():
             self._cache.use_current_stream(buffer.device)
-            zero = buffer.new_zeros((), dtype=torch.int64)
-            for piece, rows in split(self._rows(buffer), self._pieces_in(key, buffer)):
-                self._live[piece] = rows[group.rank]
-                measured += [planned.measure(piece, rows[group.rank]), self._cache.checksums.get(piece, zero)]
-                measured += planned.checksums(rows)
+            parts.update(split(self._rows(buffer), self._pieces_in(key, buffer)))
+        self._live = {piece: rows[group.rank] for piece, rows in parts.items()}
+        measured: dict[Piece, int] = {}
+        checksums: list[int] = []
+        if parts:
+            live = planned.checksums(parts.values())
+            zero = live.new_zeros(())
+            cached = [self._cache.checksums.get(piece, zero) for piece in parts]
+            measured, checksums = planned.differences.measure(parts, self._read_live, live.device, [*cached, live])
 
         # A host's ranks own or represent each shard once, so their sums describe its weights now and before the step.
-        numbers = iter(to_integers(measured))
+        numbers = iter(checksums[len(parts) :])
         sizes = {}
         terms = []
-        for piece in self._live:
-            size = next(numbers)
-            previous = next(numbers)
+        for piece, previous in zip(parts, checksums, strict=False):
             now = {owner: next(numbers) for owner in sorted(group.owners)}
-            sizes[piece] = size if now[group.rank] != previous else 0
+            sizes[piece] = measured[piece] if now[group.rank] != previous else 0
             terms += [_combined(now), _combined(now | {group.rank: previous})]
         group.sum_by_host(Operation.CHECK, [], len(sizes))  # Tables of different lengths would abort the process.
         are_equal = planned.agree(sizes, terms)
@@ -158,9 +170,9 @@ class CachedAllGather:
         shards = self._begin(buffer)
         for pieces, span in self._chunks_of(self._pieces_in(key, buffer)):
             is_planned = all(piece in self._planned.plan for piece in pieces)
-            self._update_(shards[:, span], pieces, is_planned, lambda: None, self._live.__getitem__)
+            self._update_(shards[:, span], pieces, is_planned, lambda: None, self._read_live)
             if is_planned:
-                self._planned.note_used(shards[:, span])
+                self._planned.note_used([shards[:, span]])
         self._gather_inside_host_(buffer, range(len(self._group.hosts)))
 
     def end_refresh(self) -> bool:
@@ -194,6 +206,13 @@ class CachedAllGather:
     def _pieces_in(self, key: Hashable, buffer: Tensor) -> Pieces:
         return self._pieces_of(((key, buffer.numel() // self._group.size),), buffer.dtype)
 
+    def _read_live(self, pieces: Pieces) -> list[Tensor]:
+        return [self._live[piece] for piece in pieces]
+
+    def _note_checksums(self, stored: Mapping[Piece, Tensor]) -> None:
+        if stored:
+            self._cache.note_checksums(zip(stored, lossless.checksums(list(stored.values())), strict=True))
+
     def _load(self, shards: Tensor, pieces: Pieces, hosts: Sequence[int]) -> None:
         group = self._group
         owners = tuple(owner for host in hosts if host != group.host for owner in group.represented_on[host])
@@ -201,21 +220,26 @@ class CachedAllGather:
 
     def _update_and_store_(
         self, shards: Tensor, all_pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None]
-    ) -> list[SideWork]:
-        """Update the shards chunk by chunk, and start copying what is new to the cache."""
+    ) -> tuple[list[SideWork], set[Piece]]:
+        """Update the shards chunk by chunk. Return the copies to the cache, and this rank's own pieces among them."""
         cache = self._cache
         stores = []
+        stored: set[Piece] = set()
+
+        def store(pieces: Pieces, owner: int, shard: Tensor) -> None:
+            stores.append(SideWork(_COPIES, shards.device, partial(cache.store, pieces, owner, shard)))
+            if owner == self._group.rank:
+                stored.update(pieces)
+
         for pieces, span in self._chunks_of(all_pieces):
             for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads, self.fast_path.read):
                 self.fast_path.has_sent = True
                 if cache.has(all_pieces, owner):
-                    stores.append(
-                        SideWork(_COPIES, shards.device, partial(cache.store, pieces, owner, shards[owner, span]))
-                    )
+                    store(pieces, owner, shards[owner, span])
         for owner in self._group.owners:  # At once, so that a shard's pieces become neighbors in memory.
             if not cache.has(all_pieces, owner):
-                stores.append(SideWork(_COPIES, shards.device, partial(cache.store, all_pieces, owner, shards[owner])))
-        return stores
+                store(all_pieces, owner, shards[owner])
+        return stores, stored
 
     def _update_(
         self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None], read: Reader
@@ -236,7 +260,7 @@ class CachedAllGather:
         own = shards[group.rank]
 
         # 2.
-        values = to_integers(self._planned.checksums(shards))
+        values = to_integers([self._planned.checksums([shards])])
         checksums = dict(zip(sorted(group.owners), values, strict=True))
         theirs = group.exchange_checksums(own.nbytes, checksums)
         senders = [owner for owner in group.represented if theirs[owner][0] != checksums[owner]]

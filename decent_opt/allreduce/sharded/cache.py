@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple
@@ -13,7 +13,6 @@ from torch import Tensor
 from decent_opt.allreduce.sharded.packed_copies import PackedCopies
 from decent_opt.collectives.memory import MemoryPool, joined
 from decent_opt.collectives.scratch import batched
-from decent_opt.compression import lossless
 
 CHUNK_BYTES = 2**25  # of one rank's shard. The staging memory is about one chunk per host.
 
@@ -28,6 +27,11 @@ class Piece(NamedTuple):
     start: int
     numel: int
     dtype: torch.dtype
+
+    @property
+    def nbytes(self) -> int:
+        """The size of its values."""
+        return self.numel * self.dtype.itemsize
 
 
 Pieces = tuple[Piece, ...]
@@ -90,16 +94,16 @@ class WeightCache:
         torch._foreach_copy_(targets, copies.parts(packed))
 
     def store(self, pieces: Pieces, owner: int, shard: Tensor) -> None:
-        """Keep consecutive pieces, as far as the budget allows."""
+        """Keep consecutive pieces, as far as the budget allows. This rank's own then need `note_checksums`."""
         if not self.has(pieces, owner):
             self._allocate(pieces, owner, shard.device)
         runs = self._runs(pieces, owner)
         if runs.buffers:
             torch._foreach_copy_(runs.buffers, [shard[span] for span in runs.spans], non_blocking=True)
-        if owner == self._rank:
-            for piece, values in split(shard, pieces):
-                if (piece, owner) in self._buffers:
-                    self.checksums[piece] = lossless.checksum(values)
+
+    def note_checksums(self, checksums: Iterable[tuple[Piece, Tensor]]) -> None:
+        """Record the checksums of pieces that this rank has stored for itself."""
+        self.checksums.update(pair for pair in checksums if (pair[0], self._rank) in self._buffers)
 
     def clear(self) -> None:
         """Drop everything. This is not collective."""
@@ -143,7 +147,7 @@ def pieces_of(segments: Segments, dtype: torch.dtype) -> Pieces:
 
 def chunks_of(pieces: Pieces) -> list[tuple[Pieces, slice]]:
     """Group consecutive pieces into chunks, and return each with its place in the shard."""
-    batches = list(batched(pieces, lambda piece: piece.numel * piece.dtype.itemsize, CHUNK_BYTES))
+    batches = list(batched(pieces, lambda piece: piece.nbytes, CHUNK_BYTES))
     bounds = accumulate((sum(piece.numel for piece in batch) for batch in batches), initial=0)
     return [(tuple(batch), slice(*ends)) for batch, ends in zip(batches, pairwise(bounds), strict=True)]
 

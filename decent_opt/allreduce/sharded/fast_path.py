@@ -23,9 +23,10 @@ from operator import sub
 import torch
 from torch import Tensor
 
-from decent_opt.allreduce.sharded.cache import Piece, WeightCache
+from decent_opt.allreduce.sharded.cache import Piece, Pieces, WeightCache
+from decent_opt.allreduce.sharded.differences import batches_of, to_integers
 from decent_opt.allreduce.sharded.group import Operation, ShardGroup
-from decent_opt.allreduce.sharded.planned_updates import UNPLANNED, PlannedUpdates, to_integers
+from decent_opt.allreduce.sharded.planned_updates import UNPLANNED, PlannedUpdates
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 
@@ -129,20 +130,20 @@ class FastPath:
         cached = self._cache.checksums
         self._edits += [cached[piece] != self._watched[piece] for piece in pieces if piece in self._watched]
 
-    def read(self, piece: Piece) -> Tensor:
-        """Return this rank's piece as an all-gather would see it now."""
-        parts = self._sources[piece]()
-        sizes = list(map(Tensor.numel, parts))
-        if sum(sizes) > piece.numel:
-            starts = accumulate(sizes, sub, initial=piece.start)
-            parts = [part[max(0, i) : max(0, i + piece.numel)] for part, i in zip(parts, starts, strict=False)]
-            parts = [part for part in parts if part.numel()]
-            sizes = list(map(Tensor.numel, parts))
-        if len(parts) == 1:
-            return parts[0].to(self._device, non_blocking=True).to(piece.dtype)
-        values = torch.empty(piece.numel, dtype=piece.dtype, device=self._device)
-        torch._foreach_copy_(values.split_with_sizes(sizes), list(parts), non_blocking=True)
-        return values
+    def read(self, pieces: Pieces) -> list[Tensor]:
+        """Return this rank's pieces, which have one dtype, as an all-gather would see them now."""
+        parts = {piece: self._parts(piece) for piece in pieces}
+        values = {
+            piece: first
+            for piece, (first, *others) in parts.items()
+            if not others and first.dtype == piece.dtype and first.device == self._device
+        }
+        if packed := [piece for piece in pieces if piece not in values]:
+            lengths = [piece.numel for piece in packed]
+            buffer = torch.empty(sum(lengths), dtype=packed[0].dtype, device=self._device)
+            _pack_(buffer, [part for piece in packed for part in parts[piece]])
+            values.update(zip(packed, buffer.split_with_sizes(lengths), strict=True))
+        return [values[piece] for piece in pieces]
 
     def clear(self) -> None:
         """Forget the checksums of a cache that is dropped. The pieces stay, because ranks must agree on them."""
@@ -173,19 +174,42 @@ class FastPath:
             return
 
         # 2. A piece that some rank cannot read or has not cached stays strict.
-        measured = to_integers(updates.measure(piece, self.read(piece)) for piece in changed)
-        sizes = {piece: 0 if piece in checksums else UNPLANNED for piece in pieces}
-        updates.agree(sizes | dict(zip(changed, measured, strict=True)))
+        measured, _ = updates.differences.measure(changed, self.read, self._device)
+        updates.agree({piece: 0 if piece in checksums else UNPLANNED for piece in pieces} | measured)
 
     def _compare_with_cache(self) -> tuple[dict[Piece, int], list[Piece]]:
         """Return the checksums of this rank's pieces that can be planned, and those of them that have changed."""
-        pieces = [piece for piece in self._sources if self._can_plan(piece)]
-        current = [lossless.checksum(self.read(piece)) for piece in pieces]
+        batches = list(batches_of(filter(self._can_plan, self._sources)))
+        pieces = [piece for batch in batches for piece in batch]
+        current = [lossless.checksums(self.read(batch)) for batch in batches]
         values = to_integers([*current, *(self._cache.checksums[piece] for piece in pieces)])
         checksums = dict(zip(pieces, values[: len(pieces)], strict=True))
         cached = dict(zip(pieces, values[len(pieces) :], strict=True))
         return checksums, [piece for piece in pieces if checksums[piece] != cached[piece]]
 
+    def _parts(self, piece: Piece) -> Sequence[Tensor]:
+        """Return the parts of the framework's tensors that make up a piece."""
+        parts = self._sources[piece]()
+        sizes = list(map(Tensor.numel, parts))
+        if sum(sizes) == piece.numel:
+            return parts
+        starts = accumulate(sizes, sub, initial=piece.start)
+        parts = [part[max(0, i) : max(0, i + piece.numel)] for part, i in zip(parts, starts, strict=False)]
+        return [part for part in parts if part.numel()]
+
     def _can_plan(self, piece: Piece) -> bool:
         is_readable = sum(map(Tensor.numel, self._sources[piece]())) >= piece.start + piece.numel
         return is_readable and all(map(partial(self._cache.has, (piece,)), self._group.owners))
+
+
+def _pack_(buffer: Tensor, parts: Sequence[Tensor]) -> None:
+    """Cast and concatenate tensors, by dtype, because older versions of torch choose one kernel by the first pair."""
+    groups: dict[torch.dtype, tuple[list[Tensor], list[Tensor]]] = {}
+    for target, part in zip(buffer.split_with_sizes(list(map(Tensor.numel, parts))), parts, strict=True):
+        if part.dtype != buffer.dtype:  # A copy that also leaves the CPU would cast there, and block the host.
+            part = part.to(buffer.device, non_blocking=True)
+        targets, sources = groups.setdefault(part.dtype, ([], []))
+        targets.append(target)
+        sources.append(part)
+    for targets, sources in groups.values():
+        torch._foreach_copy_(targets, sources, non_blocking=True)

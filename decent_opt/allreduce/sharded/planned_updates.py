@@ -11,15 +11,15 @@ which also carry those that later all-gathers will need. On a GPU, the next wind
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
-import torch
 from torch import Tensor
 
-from decent_opt.allreduce.sharded.cache import Piece, WeightCache, split
+from decent_opt.allreduce.sharded.cache import Piece, Pieces, WeightCache, split
+from decent_opt.allreduce.sharded.differences import Differences, Reader, to_integers
 from decent_opt.allreduce.sharded.group import Operation, ShardGroup, aligned
 from decent_opt.collectives.meter import Meter
 from decent_opt.collectives.scratch import Scratch
@@ -30,9 +30,6 @@ WINDOW_BYTES = 2**25  # of the messages that an average rank sends and receives.
 CPU_WINDOW_BYTES = 2**28  # There, memory is less scarce, and an exchange overlaps with nothing.
 _USES_AFTER_WASTE = 16  # A layer that passes often skip then wastes at most one difference in so many.
 UNPLANNED = -(2**48)  # in place of a size. It keeps the sum over all ranks negative.
-
-Reader = Callable[[Piece], Tensor]
-"""Returns this rank's current values of a piece."""
 
 
 class _Window(NamedTuple):
@@ -46,6 +43,7 @@ class PlannedUpdates:
     """The updates of one cache. All ranks form the same windows, because only sums over all of them decide.
 
     Attributes:
+        differences: This rank's, which must be measured before `agree` plans to send them.
         plan: For the pieces that need no further comparison, the bytes of each owner's difference, or nothing if no
             rank's has changed. All ranks have the same pieces.
         sent_bytes: The size of all messages that this rank has sent.
@@ -53,9 +51,8 @@ class PlannedUpdates:
 
     def __init__(self, group: ShardGroup, cache: WeightCache, meter: Meter) -> None:
         self._group = group
-        self._cache = cache
         self._meter = meter
-        self._rows = _slices(sorted(group.owners))
+        self._owners = sorted(group.owners)
         self._unverified: list[Tensor] = []  # for each update, a checksum per owner
         self._unsent: dict[Piece, int] = {}  # what each adds to a window, in the expected order of use
         # These wait for their all-gather, so that a layer which some passes skip wastes its bytes only once.
@@ -63,17 +60,13 @@ class PlannedUpdates:
         self._irregular: Counter[Piece] = Counter()  # sent ahead in vain, with the uses until the next try
         self._slots = Scratch(), Scratch()
         self._windows: dict[Scratch | None, _Window] = {}  # None is the group's staging memory
+        self.differences = Differences(cache, group.rank, meter)
         self.plan: dict[Piece, dict[int, int]] = {}
         self.sent_bytes = 0
 
-    def measure(self, piece: Piece, own: Tensor) -> Tensor:
-        """Return the bytes of this rank's difference, as a scalar on the device."""
-        with self._meter.encoding():
-            return lossless.body_bytes(own, self._previous(piece, own))
-
-    def checksums(self, shards: Tensor) -> list[Tensor]:
-        """Return vectors with the checksums of this rank's row and of those that it represents, in ascending order."""
-        return [lossless.checksums(shards[rows]) for rows in self._rows]
+    def checksums(self, parts: Iterable[Tensor]) -> Tensor:
+        """Return each part's checksums of this rank's row and of those that it represents, in ascending order."""
+        return lossless.checksums([rows[owner] for rows in parts for owner in self._owners])
 
     def agree(self, sizes: Mapping[Piece, int], terms: Sequence[int] = ()) -> list[bool]:
         """Plan to send differences of these sizes, and return whether all hosts have the same sum of each term.
@@ -115,9 +108,12 @@ class PlannedUpdates:
         slots = [slot for slot in self._slots if slot not in self._windows]
         values = dict(split(own, pieces))
 
+        def current(members: Pieces) -> list[Tensor]:
+            later = iter(read(tuple(piece for piece in members if piece not in values)))
+            return [values[piece] if piece in values else next(later) for piece in members]
+
         def send(slot: Scratch | None, members: list[Piece]) -> None:
-            sources = (values[piece] if piece in values else read(piece) for piece in members)
-            self._windows[slot] = self._send(members, sources, slot, own)
+            self._windows[slot] = self._send(members, current, slot, own)
 
         if due := [piece for piece in pieces if piece in self._unsent]:
             self._skipped.difference_update(due)
@@ -129,6 +125,8 @@ class PlannedUpdates:
                 send(None, due)
         while slots and (ahead := self._take_ahead(limit)):
             send(slots.pop(0), ahead)
+        if not self._unsent:
+            self.differences.finish(own.device)
 
     def apply_(self, shards: Tensor, pieces: Sequence[Piece]) -> list[int]:
         """After `exchange`, bring the represented shards up to date, and return the owners whose shards changed."""
@@ -141,9 +139,10 @@ class PlannedUpdates:
                     lossless.decode_body_(bodies[owner], rows[owner])
         return sorted(changed)
 
-    def note_used(self, shards: Tensor) -> None:
-        """Leave the checksums of planned shards for `verify`."""
-        self._unverified += self.checksums(shards)
+    def note_used(self, parts: Iterable[Tensor]) -> Tensor:
+        """Leave the checksums of planned shards for `verify`, and return this rank's. All must cut the same parts."""
+        self._unverified.append(self.checksums(parts))
+        return self._unverified[-1][self._owners.index(self._group.rank) :: len(self._owners)]
 
     def mark_sent(self, pieces: Iterable[Piece]) -> None:
         """Note that all copies of these pieces are up to date."""
@@ -163,6 +162,7 @@ class PlannedUpdates:
         """Release the memory that no window uses. This is not collective."""
         for slot in self._slots:
             slot.clear()
+        self.differences.clear()
 
     def verify(self) -> bool:
         """Return whether all hosts have used the same weights. Collective if there are unverified updates."""
@@ -172,7 +172,7 @@ class PlannedUpdates:
         self._unverified = []
         group = self._group
         updates = range(len(checksums) // len(group.owners))
-        places = (update * group.size + owner for update in updates for owner in sorted(group.owners))
+        places = (update * group.size + owner for update in updates for owner in self._owners)
         # Without an odd factor for each place, the sum would not change if a script swapped two layers.
         total = sum((2 * place + 1) * checksum for place, checksum in zip(places, checksums, strict=True))
         first, *others = group.sum_by_host(Operation.VERIFICATION, [total], len(updates))
@@ -191,7 +191,7 @@ class PlannedUpdates:
             del self._unsent[piece]
         return pieces
 
-    def _send(self, pieces: Sequence[Piece], sources: Iterable[Tensor], slot: Scratch | None, like: Tensor) -> _Window:
+    def _send(self, pieces: Sequence[Piece], read: Reader, slot: Scratch | None, like: Tensor) -> _Window:
         group = self._group
         sizes = {owner: [self.plan[piece][owner] for piece in pieces] for owner in group.owners}
         spans = aligned([sum(row) for row in sizes.values()])
@@ -203,10 +203,7 @@ class PlannedUpdates:
             for piece, body in zip(pieces, message.split_with_sizes(sizes[owner]), strict=True):
                 if body.numel():
                     bodies[piece][owner] = body
-        with self._meter.encoding():
-            for piece, values in zip(pieces, sources, strict=True):
-                if group.rank in bodies[piece]:
-                    lossless.encode_body(values, self._previous(piece, values), bodies[piece][group.rank])
+        self.differences.write({piece: one[group.rank] for piece, one in bodies.items() if group.rank in one}, read)
         own = messages.pop(group.rank)
         self.sent_bytes += own.numel() * len(group.counterparts)
         swap = partial(self._swap, dict.fromkeys(group.counterparts, own), messages)
@@ -226,20 +223,3 @@ class PlannedUpdates:
                     del self._windows[slot]
                 return window.bodies.pop(piece)
         return None
-
-    def _previous(self, piece: Piece, own: Tensor) -> Tensor:
-        return self._cache.load((piece,), self._group.rank, torch.empty_like(own))
-
-
-def to_integers(values: Iterable[Tensor]) -> list[int]:
-    """Read scalars and vectors from their device, with at most one host synchronization."""
-    tensors = list(values)
-    return torch.hstack(tensors).tolist() if tensors else []
-
-
-def _slices(rows: list[int]) -> list[slice]:
-    """Return one slice for ascending rows that are evenly spaced, as with equal hosts, or else one for each."""
-    step = rows[1] - rows[0] if len(rows) > 1 else 1
-    if rows == list(range(rows[0], rows[-1] + 1, step)):
-        return [slice(rows[0], rows[-1] + 1, step)]
-    return [slice(row, row + 1) for row in rows]

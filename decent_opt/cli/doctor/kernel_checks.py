@@ -9,6 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from decent_opt.allreduce.sharded.cache import CHUNK_BYTES
 from decent_opt.cli.doctor.outcomes import Check, CheckFailed
 from decent_opt.collectives import intra_node
 from decent_opt.compression import PHILOX, Key, Layout, hadamard, lossless, make_compressor, names, philox, public_copy
@@ -100,11 +101,21 @@ def _time_codec(values: Tensor, encode: Callable[[], None], decode: Callable[[Te
 
 def _time_differences(device: torch.device) -> str:
     before, after = (weights.bfloat16() for weights in _step(device))
-    body = before.new_empty(int(lossless.body_bytes(after, before)), dtype=torch.uint8)
     decoded = before.clone()
-    encode = partial(lossless.encode_body, after, before, body)
-    decode = partial(lossless.decode_body_, body, decoded)
-    encode()
+    new, old, bases = (tensor.split(CHUNK_BYTES // tensor.itemsize) for tensor in (after, before, decoded))
+    memory = before.new_empty(lossless.Bodies.room_for(before.nbytes), dtype=torch.uint8)
+
+    def encode() -> lossless.Bodies:
+        bodies = lossless.Bodies(memory, len(new))
+        bodies.append(new, old)
+        return bodies
+
+    def decode() -> None:
+        for body, base in zip(parts, bases, strict=False):
+            lossless.decode_body_(body, base)
+
+    bodies = encode()
+    parts = bodies.split(bodies.sizes.tolist())
     decode()
     if not torch.equal(decoded, after):
         raise CheckFailed("the decoded weights should be bit-identical to the encoded ones, but differ")

@@ -23,8 +23,8 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from decent_opt._patching import replaced
 from decent_opt._private_api import FSDP, FSDP_EXPORT, PROCESS_GROUPS
+from decent_opt.allreduce.sharded.differences import to_integers
 from decent_opt.allreduce.sharded.group import ShardGroup, shard_group
-from decent_opt.allreduce.sharded.planned_updates import to_integers
 from decent_opt.collectives.memory import MemoryPool
 from decent_opt.config import DecentConfig
 from decent_opt.exchange.loaded import keep_shards

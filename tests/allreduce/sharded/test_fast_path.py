@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from decent_opt.allreduce.sharded import cache, fast_path, planned_updates
+from decent_opt.allreduce.sharded import cache, differences, fast_path, planned_updates
 from decent_opt.compression import lossless
 from decent_opt.errors import Disagreement
 from tests.allreduce.sharded.connected import LAYOUTS, TWO_BY_TWO, on_hosts
@@ -70,6 +70,26 @@ def test_windows_serve_any_order_and_stop_carrying_unused_layers(monkeypatch, wi
         assert not (model.wrong_gathers or model.fast_path.has_edits)
 
     on_hosts(LAYOUTS[-1], work)
+
+
+@pytest.mark.parametrize(("kept_bytes", "loads"), [(2**20, 4), (1000, None), (0, 7)])
+def test_only_differences_that_were_not_kept_are_encoded_again(monkeypatch, kept_bytes, loads):
+    monkeypatch.setattr(differences, "KEPT_BYTES", kept_bytes)
+    monkeypatch.setattr(differences, "KEPT_SHARE", 1)
+    monkeypatch.setattr(differences, "BATCH_BYTES", 5 * NUMEL)
+
+    def work(rank, collectives, sent):
+        model = Layers(collectives, layers=5)
+        model.train(3)
+        model.values[4] = 1e9 ** model.values[1].flip(1)  # too different to code
+        weights = collectives.weights
+        with mock.patch.object(weights._cache, "load", wraps=weights._cache.load) as load:
+            model.train(1)
+        own = sum(len(call.args[0]) for call in load.call_args_list if call.args[1] == rank)
+        assert own == loads if loads else 4 < own < 7
+        assert not (model.wrong_gathers or model.fast_path.has_edits)
+
+    on_hosts(TWO_BY_TWO, work)
 
 
 def test_layers_that_one_pass_skipped_are_sent_ahead_again(monkeypatch):
@@ -209,5 +229,5 @@ def test_a_refresh_takes_four_round_trips_and_detects_damage(monkeypatch):
             work(*arguments)
 
     on_hosts(TWO_BY_TWO, work)
-    monkeypatch.setattr(lossless, "encode_body", lambda new, old, body: body.zero_())
+    monkeypatch.setattr(lossless, "decode_body_", lambda body, base: None)
     on_hosts(TWO_BY_TWO, damaged)

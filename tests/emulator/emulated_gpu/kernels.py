@@ -1,6 +1,6 @@
 """Choose between decent-opt's real Triton kernels, which the interpreter runs slowly, and their stand-ins.
 
-The stand-ins of the default method are its C kernels, reported as launches with the synchronizations of the real
+The stand-ins of the default method are its C kernels, reported with the launches and synchronizations of the real
 launcher. They give the same bytes, except that the Hadamard encoders round a few elements to different levels
 (`tests/gpu/test_emulated_kernels.py`). `sparse` has stand-ins too. The other methods use their torch equivalents, as
 where Triton is missing.
@@ -93,14 +93,7 @@ def _decode_negated(
 
 
 def patch_lossless(module: ModuleType) -> None:
-    _add_stand_ins(
-        module,
-        checksum=_checksum,
-        encode=_encode,
-        encode_padded=_encode_padded,
-        decode_=_decode_,
-        body_bytes=_body_bytes,
-    )
+    _add_stand_ins(module, checksums=_checksums, encode=_encode, append_bodies=_append_bodies, decode_=_decode_)
 
 
 def patch_public_copy(module: ModuleType) -> None:
@@ -187,34 +180,56 @@ def _mean_in_order_(own: Tensor, others: Tensor, rank: int) -> None:
     torch.autograd.graph.increment_version(own)
 
 
-def _checksum(data: Tensor) -> Tensor:
-    from decent_opt.native import lossless_cpu
+def _checksums(tensors: Sequence[Tensor]) -> Tensor:
+    from decent_opt.native import lossless_cpu, lossless_gpu
 
-    totals = [_on_cpu(lossless_cpu.checksum, row) for row in torch.atleast_2d(data)]
-    return _result("checksum", list(torch.atleast_2d(data)), torch.stack(totals).view(data.shape[:-1]))
+    totals = lossless_gpu._zeros(tensors[0].device, len(tensors))
+    blocks, operands = lossless_gpu._operands(tensors, tensors, totals)
+    values = [_on_cpu(lossless_cpu.checksum, lossless_gpu._as_bytes(tensor)) for tensor in tensors]
+    native().alias_on_cpu(totals).copy_(torch.stack(values))
+    if blocks:
+        _launch("checksum", [*tensors, operands.table], [totals])
+    return totals
 
 
 def _body(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
-    from decent_opt.native import lossless_cpu
+    from decent_opt.native import lossless_cpu, lossless_gpu
 
-    return _on_cpu(lossless_cpu.encode, new, old, is_half)
+    return _on_cpu(lossless_cpu.encode, lossless_gpu._as_bytes(new), lossless_gpu._as_bytes(old), is_half)
 
 
-def _body_bytes(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
-    return _result("measure", [new, old], torch.tensor(len(_body(new, old, is_half)), device="cpu"))
+def _launch_writes(reads: list[Tensor], is_half: bool, out: Tensor) -> None:
+    for name in ("cumsum", "write_codes", "write_bytes") if is_half else ("cumsum", "write_bytes"):
+        _launch(name, reads, [out])
 
 
 def _encode(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
-    _body_bytes(new, old, is_half).item()
-    return _result("encode", [new, old], _body(new, old, is_half))
-
-
-def _encode_padded(new: Tensor, old: Tensor, is_half: bool) -> Tensor:
     from decent_opt.native import lossless_gpu
 
+    lossless_gpu._zeros(new.device, 1)
     body = _body(new, old, is_half)
-    padding = len(new) + 3 * lossless_gpu._blocks(new) - len(body)
-    return _result("encode", [new, old], torch.nn.functional.pad(body, (0, padding)))
+    _result("measure", [new, old], torch.tensor(len(body), device="cpu")).item()
+    out = _result("zeros", [new], body)
+    _launch_writes([new, old], is_half, out)
+    return out
+
+
+def _append_bodies(
+    new: Sequence[Tensor], old: Sequence[Tensor], is_half: bool, totals: Tensor, earlier: int, out: Tensor
+) -> None:
+    from decent_opt.native import lossless_gpu
+
+    reads = [*new, *old, lossless_gpu._operands(new, old, totals)[1].table]
+    sizes = native().alias_on_cpu(totals)
+    stop = int(sizes[:earlier].sum())
+    for index, pair in enumerate(zip(new, old, strict=True), earlier):
+        body = _body(*pair, is_half)
+        sizes[index] += len(body)
+        stop += len(body)
+        if stop <= len(out):
+            native().alias_on_cpu(out)[stop - len(body) : stop].copy_(body)
+    _launch("measure", reads, [totals])
+    _launch_writes([*reads, totals], is_half, out)
 
 
 def _decode_(body: Tensor, base: Tensor, is_half: bool) -> None:
