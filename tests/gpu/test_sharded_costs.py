@@ -76,7 +76,7 @@ def test_the_planner_has_the_limits_of_the_kept_differences():
     assert (host_memory.KEPT_BYTES, host_memory.KEPT_SHARE) == (differences.KEPT_BYTES, differences.KEPT_SHARE)
 
 
-@pytest.mark.parametrize(("engine", "most_launches", "syncs"), [("fsdp2", 740, 5), ("zero3", 2650, 9)])
+@pytest.mark.parametrize(("engine", "most_launches", "syncs"), [("fsdp2", 700, 5), ("zero3", 2640, 9)])
 def test_the_costs_of_a_step_of_1b_parameters(run_with, engine, most_launches, syncs):
     plain, ours = run_with("nccl", count_steps_of_1b, 1, engine)[0]
     assert ours.launches - plain.launches <= most_launches

@@ -195,7 +195,7 @@ def kernels_of_correct_run(results: list[tuple[Tensor, Tensor, set[str]]]) -> se
 
 
 def test_fsdp_on_two_hosts_uses_the_hadamard_and_lossless_kernels(ranks: RankPool) -> None:
-    needed = {"write_scales", "quantize", "decode_mean", "checksum", "measure_codes", "write_codes", "decode_codes"}
+    needed = {"write_scales", "quantize", "decode_mean", "checksum", "measure_codes", "write_codes", "decode"}
     assert needed <= kernels_of_correct_run(ranks.run(train_fsdp, 4))
 
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from functools import lru_cache, partial
+from itertools import batched
 from typing import Any
 
 import torch
@@ -39,6 +40,7 @@ from decent_opt.errors import Disagreement, PeerLost
 from decent_opt.monitoring.progress import Progress
 
 _COPIES = "copies of cached weights"
+_CHUNKS_PER_COPY = 2  # to the cache. More would save launches, but overlap less with the network.
 
 
 class CachedAllGather:
@@ -226,20 +228,28 @@ class CachedAllGather:
         stores = []
         stored: set[Piece] = set()
 
-        def store(pieces: Pieces, owner: int, shard: Tensor) -> None:
-            stores.append(SideWork(_COPIES, shards.device, partial(cache.store, pieces, owner, shard)))
-            if owner == self._group.rank:
+        def store(pieces: Pieces, owners: list[int], rows: Tensor) -> None:
+            if owners:
+                stores.append(SideWork(_COPIES, shards.device, partial(self._store, rows, pieces, owners)))
+            if self._group.rank in owners:
                 stored.update(pieces)
 
-        for pieces, span in self._chunks_of(all_pieces):
-            for owner in self._update_(shards[:, span], pieces, is_planned, wait_for_loads, self.fast_path.read):
-                self.fast_path.has_sent = True
-                if cache.has(all_pieces, owner):
-                    store(pieces, owner, shards[owner, span])
-        for owner in self._group.owners:  # At once, so that a shard's pieces become neighbors in memory.
-            if not cache.has(all_pieces, owner):
-                store(all_pieces, owner, shards[owner])
+        cached = [owner for owner in self._group.owners if cache.has(all_pieces, owner)]
+        for batch in batched(self._chunks_of(all_pieces), _CHUNKS_PER_COPY):
+            changed: set[int] = set()
+            for pieces, span in batch:
+                changed.update(self._update_(shards[:, span], pieces, is_planned, wait_for_loads, self.fast_path.read))
+            self.fast_path.has_sent |= bool(changed)
+            together = tuple(piece for pieces, _ in batch for piece in pieces)
+            rows = shards[:, batch[0][1].start : batch[-1][1].stop]
+            store(together, [owner for owner in cached if owner in changed], rows)
+        # At once, so that a shard's pieces become neighbors in memory.
+        store(all_pieces, [owner for owner in self._group.owners if owner not in cached], shards)
         return stores, stored
+
+    def _store(self, shards: Tensor, pieces: Pieces, owners: Sequence[int]) -> None:
+        for owner in owners:
+            self._cache.store(pieces, owner, shards[owner])
 
     def _update_(
         self, shards: Tensor, pieces: Pieces, is_planned: bool, wait_for_loads: Callable[[], None], read: Reader

@@ -169,7 +169,9 @@ class HeldSums:
         slots = self._scratch.take(torch.empty(0, device=device), 2 * slot_bytes).view(2, slot_bytes)
         totals = [slots[index % 2, :size].view(runs[index].dtype) for index, size in enumerate(sizes)]
 
-        def upload(index: int) -> SideWork:
+        def upload(index: int) -> SideWork | None:
+            if index < 2 and not runs[index].buffers:  # Each call has waited for its own downloads.
+                return None
             is_partial = bool(runs[index].buffers) and not batches[index].keys <= self._counts.keys()
             return SideWork(_COPIES, device, partial(_upload, totals[index], runs[index], is_partial))
 
@@ -177,7 +179,8 @@ class HeldSums:
         for index, total in enumerate(totals):
             if index + 1 < len(totals):
                 uploads.append(upload(index + 1))
-            uploads[index].wait()
+            if (work := uploads[index]) is not None:
+                work.wait()
             yield total, bool(runs[index].buffers)
 
     def _runs(self, batch: Batch, keys: frozenset[Hashable]) -> _Runs:
