@@ -11,6 +11,8 @@ from emulated_gpu.checks import counted, take_findings
 from torch.distributed.fsdp import MixedPrecision
 
 from decent_opt.allreduce.sharded import planned_updates
+from decent_opt.allreduce.sharded.cache import pieces_of
+from decent_opt.allreduce.sharded.fast_path import FastPath
 from decent_opt.allreduce.sharded.packed_copies import PackedCopies
 from decent_opt.allreduce.sharded.reduce_scatter import QuantizedReduceScatter
 from decent_opt.collectives.memory import MemoryPool
@@ -131,6 +133,24 @@ def test_there_is_no_race_between_fsdp1s_streams(ranks, hosts, strategy, setting
 def test_fsdp1_gathers_uncached_weights_beside_its_reductions_without_a_race(ranks):
     on_hosts(ranks, partial(launched, partial(fsdp1, layers=4), cache_gb=1e-9), TWO_BY_TWO)
     assert not take_findings()
+
+
+def test_pieces_are_read_from_any_device_and_dtype_without_a_wait():
+    values = torch.randn(6, 50, generator=torch.Generator().manual_seed(0), device="cpu")
+    parts = {
+        "in place": [values[0].bfloat16().cuda()],
+        "cast": [values[1].cuda(), values[2].half().cuda()],
+        "offloaded": [values[3].pin_memory(), values[4].bfloat16().pin_memory()],
+        "pageable": [values[5]],
+    }
+    pieces = pieces_of([(key, 50 * len(own)) for key, own in parts.items()], torch.bfloat16)
+    fast_path = FastPath(mock.Mock(), mock.Mock(), mock.Mock())
+    fast_path._device = parts["in place"][0].device
+    fast_path._sources = {piece: partial(parts.get, piece.key) for piece in pieces}
+    with counted() as counts:
+        found = fast_path.read(pieces)
+    assert found[0] is parts["in place"][0] and not counts.syncs
+    assert torch.equal(torch.cat(found).cpu(), torch.cat([x.cpu().bfloat16() for own in parts.values() for x in own]))
 
 
 def test_each_stream_has_its_own_scratch_memory():
