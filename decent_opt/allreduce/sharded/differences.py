@@ -53,12 +53,10 @@ class Differences:
             for batch in batches:
                 self._append(bodies, batch, read(batch))
         numbers = to_integers([bodies.sizes, *others])
-        sizes = numbers[: len(pieces)]
+        sizes, rest = numbers[: len(pieces)], numbers[len(pieces) :]
         fitting = zip(pieces, bodies.split(sizes), strict=False)
         self._kept = {piece: body for piece, body in fitting if body.numel() < piece.nbytes}
-        return {piece: min(size, piece.nbytes) for piece, size in zip(pieces, sizes, strict=True)}, numbers[
-            len(sizes) :
-        ]
+        return {piece: min(size, piece.nbytes) for piece, size in zip(pieces, sizes, strict=True)}, rest
 
     def write(self, targets: Mapping[Piece, Tensor], read: Reader) -> None:
         """Fill buffers of the measured sizes. If a piece has changed since then, they may decode to wrong values."""
