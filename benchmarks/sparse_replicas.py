@@ -21,6 +21,7 @@ from benchmarks import jsonl
 from benchmarks.machine import provenance
 from benchmarks.markdown import markdown
 from benchmarks.usual_rate import Run, baseline_of, compared, measure
+from decent_opt.config.shares import spread_for
 from decent_opt.sparse.regularity import Regularity
 
 RESULTS = jsonl.RESULTS / "sparse_replicas.jsonl"
@@ -87,7 +88,7 @@ def measure_missing(runs: Iterable[Run], output: Path) -> None:
 
 
 def measure_with_outliers(run: Run) -> jsonl.Row:
-    """Do a run, and add the shares of its exchanges that were sliced, and whose norm exceeded the limit."""
+    """Do a run with the preset's spread. Add the shares of its exchanges that were sliced, and that were outliers."""
     outcomes = []
 
     def count(
@@ -96,7 +97,8 @@ def measure_with_outliers(run: Run) -> jsonl.Row:
         outcomes.append((regularity.has_sliced, regularity.has_outlier))
         plain(regularity, was_applied)
 
-    with mock.patch.object(Regularity, "begin_exchange", count):
+    as_in_preset = mock.patch("decent_opt.sparse.fresh_and_late.spread_for", lambda p, *_: spread_for(p, False, True))
+    with mock.patch.object(Regularity, "begin_exchange", count), as_in_preset:
         row = measure(run)
     shares = (round(fmean(column), 4) for column in zip(*outcomes, strict=True))
     return row | dict(zip(("sliced", "outliers"), shares, strict=False))

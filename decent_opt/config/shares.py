@@ -29,7 +29,7 @@ def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
     if not relative_rate <= highest_rate(is_sharded):
         return 1
     slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
-    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < STEPS_PER_SLICE * slices):
+    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < _shortest_run(slices, is_sharded)):
         slices //= 2
     return slices
 
@@ -56,13 +56,15 @@ def highest_rank(share: float, relative_rate: float) -> int:
     return next((rank for rank in (MAX_RANK, 2) if share * rank / MAX_RANK <= WAITED_SHARE), 1)
 
 
-def spread_for(slices: int, is_sharded: bool) -> int:
+def spread_for(slices: int, is_sharded: bool, is_preset: bool) -> int:
     """Return over how many steps replicas apply a slice. The shards of a model have delayed it already.
 
-    A burst raises Adam's second moment, and smoothing lowers it. With three quarters of the period, a model with little
-    noise learns about as fast as with DDP. A whole period acts like a higher learning rate, and oscillates sooner.
+    A burst raises Adam's second moment, which slows training most if the gradients have little noise. So the preset
+    takes the whole period. A fixed p may meet a far higher learning rate, at which that delay makes training oscillate.
     """
-    return 2 if is_sharded else max(2, 3 * slices // 4)
+    if is_sharded:
+        return 2
+    return max(2, slices if is_preset else 3 * slices // 4)
 
 
 def owner_spread_for(slices: int) -> float:
@@ -77,3 +79,8 @@ def owner_spread_for(slices: int) -> float:
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)
+
+
+def _shortest_run(slices: int, is_sharded: bool) -> int:
+    """The spread doubles the delay of replicas. With the shards' rule, short runs learned up to 17% less than DDP's."""
+    return STEPS_PER_SLICE * (slices if is_sharded else 2 * (slices - 1))

@@ -1,12 +1,11 @@
 """Notice, on one rank, the edits of gradients and weights after which what is delayed no longer fits.
 
-A delayed gradient undergoes the edits of the step in which it arrives, not those of its own. That is harmless if all
-steps have the same edit up to a positive factor, as with clipping, a loss scale or a fixed mask. It is not if a script
-masks or negates `.grad` by task. With d as a gradient was delivered, a as it was applied, and d' and a' of the previous
-step, the edit is the same if a / d is proportional to a' / d', that is, if a d' and a' d point the same way.
+A delayed gradient undergoes the edits of the step in which it arrives, not those of its own. Training tolerates that if
+an edit only scales, as all kinds of clipping do, or if it zeroes the same elements in every step. It does not if a
+script masks or negates `.grad` by task. So each element must be kept, zeroed or negated as in the previous step.
 
-A script that resets weights in place, as in meta-learning or ReLoRA, begins another task. Unlike a clamp or a
-projection, that moves them much farther than the optimizer has just done.
+A script that resets weights in place, as in meta-learning or ReLoRA, begins another task. Unlike a clamp, a projection
+or gradual pruning, that moves most of a tensor's elements farther than the optimizer has just done.
 
 Both tests run on the host, on a sample of each tensor, and one step late, so that they never wait for a GPU.
 """
@@ -16,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from functools import cache
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,8 +27,14 @@ from decent_opt.replica.backward_hooks import after_backward
 
 _SAMPLE = 256  # elements of each tensor
 _MIN_ELEMENTS = 1024  # Smaller tensors are hardly ever sliced.
-_MIN_COSINE = 0.9
-_MAX_MOVE = 2.0  # relative to the latest update
+_MAX_CHANGED = 0.05  # of a gradient's elements
+
+
+class Found(NamedTuple):
+    """What the script has done in a step."""
+
+    has_new_edit: bool = False
+    has_reset: bool = False
 
 
 class Edits:
@@ -36,8 +42,9 @@ class Edits:
 
     def __init__(self) -> None:
         self._parameters: list[Tensor] = []
-        self._delivered: HostCopy | None = None  # d of the current step
-        self._unread: list[HostCopy] = []  # d, a, and the weights before and after the update, of the latest step
+        self._delivered: HostCopy | None = None  # the current step's gradients
+        # The latest step's gradients as delivered and as applied, and its weights before and after the update.
+        self._unread: list[HostCopy] = []
         self._earlier: list[Tensor] = []  # the same of the step before it
 
     def end_exchange(self, tensors: Iterable[Tensor]) -> None:
@@ -54,18 +61,18 @@ class Edits:
         else:
             after_backward(self._sample_delivered)
 
-    def before_update(self) -> bool:
-        """Sample what the first of a step's optimizers sees, and return whether the previous step had such an edit."""
+    def before_update(self) -> Found:
+        """Sample what the first of a step's optimizers sees, and return what the previous step has shown."""
         if self._delivered is not None and self._parameters[0].is_cuda and torch.cuda.is_current_stream_capturing():
             self.clear()
         if self._delivered is None:
-            return False
-        latest = [copy.read().double() for copy in self._unread] if len(self._unread) == 4 else []
-        is_edited = bool(latest and self._earlier) and _is_edited(latest, self._earlier)
+            return Found()
+        latest = [copy.read().float() for copy in self._unread] if len(self._unread) == 4 else []
+        found = _compare(latest, self._earlier) if latest and self._earlier else Found()
         self._earlier = latest
         self._unread = [self._delivered, self._sample_gradients(), self._sample(self._parameters)]
         self._delivered = None
-        return is_edited
+        return found
 
     def after_update(self) -> None:
         """Sample the weights. The last of a step's optimizers counts."""
@@ -93,19 +100,19 @@ class Edits:
         return HostCopy(torch.stack([zeros if row is None else row for row in rows]), in_order=True)
 
 
-def _is_edited(latest: list[Tensor], earlier: list[Tensor]) -> bool:
-    """Compare two steps. Values that are not finite show no edit."""
+def _compare(latest: list[Tensor], earlier: list[Tensor]) -> Found:
+    """Compare the samples (tensors, elements) of two steps. Values that are not finite show no edit."""
     delivered, applied, weights, _ = latest
     earlier_delivered, earlier_applied, before_update, after_update = earlier
-    first, second = applied * earlier_delivered, earlier_applied * delivered
-    lengths = first.norm(dim=1), second.norm(dim=1)
-    has_turned = (first * second).sum(1) < _MIN_COSINE * lengths[0] * lengths[1]
-    has_vanished = (torch.minimum(*lengths) == 0) & (torch.maximum(*lengths) > 0)
-    has_moved = (weights - after_update).norm(dim=1) > _MAX_MOVE * (after_update - before_update).norm(dim=1)
-    gradients, moved = int((has_turned | has_vanished).sum()), int(has_moved.sum())
-    if gradients or moved:
-        debug("the script has edited %d gradients in a new way, and moved %d weights", gradients, moved)
-    return bool(gradients or moved)
+    is_known = (delivered != 0) & (earlier_delivered != 0) & (delivered + earlier_delivered).isfinite()
+    has_changed = applied.sign() * delivered.sign() != earlier_applied.sign() * earlier_delivered.sign()
+    edited = int(((has_changed & is_known).sum(1) > _MAX_CHANGED * is_known.sum(1)).sum())
+
+    update = (after_update - before_update).square().mean(1).sqrt()
+    reset = int(((weights - after_update).abs().median(1).values > update).sum())
+    if edited or reset:
+        debug("the script has edited %d gradients in a new way, and reset %d weights", edited, reset)
+    return Found(edited > 0, reset > 0)
 
 
 def _local(tensor: Tensor) -> Tensor:

@@ -5,7 +5,7 @@ The buckets of a backward pass wait until it ends. Then, for each matrix G, with
     1. the ranks average the sketch G V, and look whether the step is ordinary                     `look.py`
     2. if not, or if G is masked, they average it whole, and leave what is delayed alone
     3. otherwise they average the factor R, and carry += G - L (own R)^T                           `low_rank.py`
-    4. gradient = L R^T + late / k;  late -= late / k,  where k of a slice's 3p/4 shares are left
+    4. gradient = L R^T + late / k;  late -= late / k,  where k shares of a row's slice are left
     5. one of p slices of the carry is quantized, sent and zeroed                                  `late_transfers.py`
     6. a step later, or two on more than two hosts, late += the mean of those slices
 
@@ -271,7 +271,7 @@ class FreshAndLate:
         self._run(device, self._mean(group.rights))
         # 4.
         with self._computing(device):
-            passes.deliver_(group, spread_for(self._period, schedule.is_sharded))
+            passes.deliver_(group, spread_for(self._period, schedule.is_sharded, schedule.is_preset))
         self._due[device] += (self._delayed[key] for key in keys if key in sliced)
         self._regularity.has_sliced = True
 

@@ -369,8 +369,11 @@ class Sparse:
         pending = set(filter(self.usage.is_pending, own)) - claimed
         claimed |= pending
         self._stepping = optimizer, own, is_additive or not pending
-        if self._edits.before_update():
+        found = self._edits.before_update()
+        if found.has_new_edit or found.has_reset:
             self.usage.discard_all()
+        if found.has_reset:
+            self.usage.lose()
         if self.auto and pending:
             self.auto.before_update(optimizer, is_additive, self.steps.number)
         momenta: dict[Tensor, float] = {}

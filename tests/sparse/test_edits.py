@@ -25,6 +25,8 @@ def drop_gradient(weight, step):
 
 HARMLESS = {
     "clipping": lambda weight, step: local(weight.grad).mul_(0.01 * (1 + step % 3)),
+    "clipped values": lambda weight, _: local(weight.grad).clamp_(-1e-4, 1e-4),
+    "gradual pruning": lambda weight, step: local(weight)[: step // 8].zero_(),
     "a fixed mask": mask_rows(lambda _: 0),
     "clamped weights": lambda weight, _: local(weight).clamp_(-0.125, 0.125),
 }

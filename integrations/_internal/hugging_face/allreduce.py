@@ -164,7 +164,7 @@ def attach_allreduce(
         raise Unsupported(
             f'model must be wrapped in DistributedDataParallel with algorithm="{config.algorithm}", got '
             f"{type(model).__name__}. Let Accelerate or the Trainer wrap it, and check that it has trainable "
-            "parameters."
+            "parameters. An evaluate() before train() can leave it unwrapped; use eval_on_start=True instead."
         )
     elif any(map(is_decentralized, optimizers)):
         from decent_opt.integrations import ddp
