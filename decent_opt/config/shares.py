@@ -29,7 +29,7 @@ def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
     if not relative_rate <= highest_rate(is_sharded):
         return 1
     slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
-    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < _shortest_run(slices, is_sharded)):
+    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < STEPS_PER_SLICE * slices):
         slices //= 2
     return slices
 
@@ -79,8 +79,3 @@ def owner_spread_for(slices: int) -> float:
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)
-
-
-def _shortest_run(slices: int, is_sharded: bool) -> int:
-    """The spread doubles the delay of replicas. With the shards' rule, short runs learned up to 17% less than DDP's."""
-    return STEPS_PER_SLICE * (slices if is_sharded else 2 * (slices - 1))

@@ -4,8 +4,8 @@ A run starts with whole gradients. The ranks compare their learning rates at ste
 a few round trips. They measure the weights and the link at steps 8, 16, 32, 64 and so on, and later at every 256th.
 Each value is a maximum over the ranks, so all of them decide alike. Other steps neither communicate nor wait for a GPU.
 
-Any step may be a run's last, so p grows with its steps so far. If the engine says how many are left, their total counts
-instead, and the comparisons begin at step 3.
+Any step may be a run's last, so p grows with its steps so far. If the engine says how many are left, half of their
+total counts instead, and the comparisons begin at step 3.
 """
 
 from __future__ import annotations
@@ -132,7 +132,9 @@ class AutoShare:
         has_other_groups = dist.is_initialized() and ranks < dist.get_world_size() and self.max_over_peers is list
         if has_other_groups:
             ratio = assumed
-        length = earlier_steps + step + (self.steps_left or 1) - 1
+        length = earlier_steps + step
+        if self.steps_left is not None:  # A lag costs twice as much from the start on, when the rate is highest.
+            length = (length + self.steps_left - 1) // 2
         most = most_slices(ratio, length, self._is_sharded)
         reasons = [self._explain_rate(ratio)]
         slices = 1

@@ -99,7 +99,7 @@ def with_the_preset(rank, root, kind):
         trainer.train()
         assert delays.steps == [False] * 2 + [True] * 13 + [False]
         assert delays.sparse.auto.steps_left is None
-        assert delays.sparse.period == 4  # the most for 16 steps
+        assert delays.sparse.period == 2  # the most for 16 steps
         return torch.cat([weight.flatten() for weight in small.whole_weights(trainer.model).values()])
 
 
