@@ -4,7 +4,7 @@ Each worker i has a carry C_i, and all share a basis V and the late part D. A st
 
     D += the slices that were sent one step ago, or two on more than two workers
     P = an orthonormal basis of mean_i(G_i) V;   Q_i = G_i^T P;   C_i += G_i - P Q_i^T;   V = mean_i(Q_i)
-    result = P V^T + D / k;   D -= D / k,   where k counts a row's shares that are left, of 3 p / 4 per slice
+    result = P V^T + D / k;   D -= D / k,   where k counts the steps until the next slice of a row arrives
     the next of p slices of rows of mean_i(C_i) is sent, and zeroed in each C_i
 
 With p = 1, the result is the mean gradient plus all that is delayed. A step that is not ordinary gets only the mean
@@ -47,10 +47,9 @@ def averaged_gradients(gradients: Sequence[Tensor], periods: Sequence[int | None
             slices //= 2
         lag = 1 if workers == 2 else 2
         share = torch.zeros_like(late)
-        shares = min(slices, max(2, period * 3 // 4))
-        for age in range(slices):
-            arrived = _rows_of(turn - lag - age, slices, rows)
-            share[arrived] = late[arrived] / max(1, shares - age)
+        for k in range(1, slices + 1):
+            arrives = _rows_of(turn - lag + k, slices, rows)
+            share[arrives] = late[arrives] / k
         late = late - share
         yield left @ rights.mean(0).T + share
 

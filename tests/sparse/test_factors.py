@@ -86,7 +86,7 @@ def test_gradients_that_stay_larger_are_soon_sliced_again():
     results = 10 * gradients(12)
     for result in results:
         rank.step(result)
-    assert [int(found) for found in torch.linalg.matrix_rank(results)] == [SIZE] * 7 + [4] * 5
+    assert [int(found) for found in torch.linalg.matrix_rank(results)] == [SIZE] * 8 + [4] * 4
 
 
 def test_the_report_learns_that_thin_matrices_are_never_sliced():
