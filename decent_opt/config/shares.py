@@ -21,7 +21,7 @@ WAITED_SHARE = 0.1  # of a step's compute time, in which the link should carry t
 STEPS_PER_SLICE = 4  # A run lags by about p / 2 steps, which must be a small part of it.
 LARGEST_DELAY = 0.024  # p times rate / rms
 HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
-HIGHEST_RATE_OF_LOW_RANKS = 0.0015  # At 0.0022, rank 1 cost distilgpt2 another 1.4%.
+HIGHEST_RATE_OF_LOW_RANKS = 0.0015  # At 0.0022, rank 1 cost distilgpt2 another 2%.
 
 
 def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:

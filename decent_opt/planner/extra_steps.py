@@ -20,10 +20,10 @@ CPD_STEPS = {  # in fine-tuning, by the learning rate relative to the weights' R
 CPD_STEPS_FROM_SCRATCH = {2: 1.2, 8: 1.68, 16: 1.68}
 SPARSE_STEPS = {1: 1.02, 2: 1.04, 4: 1.07, 8: 1.13, 16: 1.21}  # by 1 / tau, of a model that is sharded over two hosts
 SPARSE_STEPS_OF_REPLICAS = {  # by 1 / tau, and by the number of workers
-    8: {4: 1.06, 16: 1.06},
-    16: {4: 1.06, 16: 1.13},
-    32: {4: 1.08, 16: 1.13},
-    64: {4: 1.08, 16: 1.13},
+    8: {4: 1.12, 16: 1.12},
+    16: {4: 1.12, 16: 1.12},
+    32: {4: 1.12, 16: 1.12},
+    64: {4: 1.12, 16: 1.12},
 }
 
 

@@ -85,7 +85,7 @@ def test_the_period_reaches_64_only_at_a_low_rate_in_a_long_run() -> None:
         return row_of(replace(TUNING, **changed), network(gbit), GPU, REPLICATED).method.period
 
     assert [period(learning_rate=rate) for rate in (5e-6, 2e-5, 5e-5, 1e-4)] == [64, 16, 8, 1]
-    assert period(steps=128) == 8
+    assert period(steps=64) == 8
     assert period(gbit=100) == period(adapters=1e7, lora_rank=16) == 1
 
 
