@@ -71,25 +71,21 @@ def sparse_steps() -> dict[int, float]:
     return {slices: round(factor, 2) for slices, factor in found.items()}
 
 
-def sparse_steps_of_replicas() -> dict[int, dict[int, float]]:
-    """Return the steps of `sparse` relative to DDP, for each 1 / tau and number of workers.
+def sparse_steps_of_replicas() -> dict[float, float]:
+    """Return the steps of `sparse` relative to DDP at each relative rate, in the worst run at that rate or below.
 
-    Only BERT-Tiny with AdamW has a known slope. Its runs count up to the highest rate at which the preset delays. No
-    run is taken to beat whole gradients, or one with a shorter period or fewer workers.
+    Only BERT-Tiny with AdamW has a known slope, at its usual rate and at higher ones. Its runs count up to the highest
+    rate at which the preset delays. No run is taken to beat whole gradients.
     """
     rows = jsonl.select(jsonl.read(sparse_replicas.RESULTS), model="BERT-Tiny", optimizer="AdamW", texts="Bible")
-    slopes = {2e-5: _usual_per_doubling(), 3e-4: _per_doubling("finetune")}
     job = ("lr", "workers", "steps", "sequences", "seed")
-    factors = [(1, 1, sparse_steps()[1])]
+    factors = [(0.0, sparse_steps()[1])]
     for row in jsonl.select(rows, method="sparse"):
-        if row["lr"] in slopes:
-            plain = jsonl.find(rows, {key: row[key] for key in job} | {"method": "DDP"})
-            factor = steps_to_equal_loss(row["loss"]["Bible"] - plain["loss"]["Bible"], slopes[row["lr"]])
-            factors.append((round(1 / row["options"]["tau"]), row["workers"], round(factor, 2)))
-    return {
-        period: {n: max(factor for p, m, factor in factors if p <= period and m <= n) for n in (4, 16)}
-        for period in (8, 16, 32, 64)
-    }
+        plain = jsonl.find(rows, {key: row[key] for key in job} | {"method": "DDP"})
+        slope = _usual_per_doubling() if row["lr"] == 2e-5 else _per_doubling("finetune")
+        factors.append((row["lr"], steps_to_equal_loss(row["loss"]["Bible"] - plain["loss"]["Bible"], slope)))
+    rates = {USUAL_RATE: 2e-5, 0.001: 1e-4, 0.003: 3e-4}
+    return {rate: round(max(factor for lr, factor in factors if lr <= most), 2) for rate, most in rates.items()}
 
 
 def _usual_per_doubling() -> float:

@@ -19,12 +19,7 @@ CPD_STEPS = {  # in fine-tuning, by the learning rate relative to the weights' R
 }
 CPD_STEPS_FROM_SCRATCH = {2: 1.2, 8: 1.68, 16: 1.68}
 SPARSE_STEPS = {1: 1.02, 2: 1.04, 4: 1.07, 8: 1.13, 16: 1.21}  # by 1 / tau, of a model that is sharded over two hosts
-SPARSE_STEPS_OF_REPLICAS = {  # by 1 / tau, and by the number of workers
-    8: {4: 1.12, 16: 1.12},
-    16: {4: 1.12, 16: 1.12},
-    32: {4: 1.12, 16: 1.12},
-    64: {4: 1.12, 16: 1.12},
-}
+SPARSE_STEPS_OF_REPLICAS = {0.0002: 1.02, 0.001: 1.03, 0.003: 1.12}  # by the learning rate relative to the weights' RMS
 
 
 def steps_factor(job: Job, method: Method) -> float:
@@ -37,8 +32,7 @@ def steps_factor(job: Job, method: Method) -> float:
     if job.hosts > max(CPD_STEPS_FROM_SCRATCH):
         return math.inf
     if method.algorithm == "sparse":
-        by_period = {period: interpolated(job.hosts, factors) for period, factors in SPARSE_STEPS_OF_REPLICAS.items()}
-        return interpolated(method.period, by_period)
+        return interpolated(relative_rate(job), SPARSE_STEPS_OF_REPLICAS)
     if not job.pretrained:
         return interpolated(job.hosts, CPD_STEPS_FROM_SCRATCH)
     on_hosts = {rate: interpolated(job.hosts, factors) for rate, factors in CPD_STEPS.items()}

@@ -118,9 +118,8 @@ def test_delay_takes_four_bytes_per_parameter_of_a_gpu(method: Method, default: 
     assert extra(replace(TUNING, pretrained=False)) == 0
 
 
-def test_extra_steps_grow_with_the_period_and_the_hosts() -> None:
-    def factor(period: int, hosts: int) -> float:
-        return steps_factor(replace(TUNING, workers=8 * hosts), replace(REPLICATED, period=period))
+def test_extra_steps_grow_with_the_learning_rate() -> None:
+    def factor(rate: float, hosts: int) -> float:
+        return steps_factor(replace(TUNING, workers=8 * hosts, learning_rate=rate), replace(REPLICATED, period=8))
 
-    assert factor(1, 32) < factor(8, 2)
-    assert factor(8, 2) < factor(32, 2) < factor(32, 16) < factor(32, 17) == math.inf
+    assert 1 < factor(2e-6, 2) < factor(2e-5, 2) < factor(5e-5, 2) == factor(5e-5, 16) < factor(5e-5, 17) == math.inf
