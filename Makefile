@@ -63,10 +63,12 @@ bench: $(STAMP)  ## print the benchmarks of quality; with RESULTS=FOLDER, measur
 	$(BIN)/python -m benchmarks.sft --output $(RESULTS)/sft.jsonl
 
 # torchft cannot be imported with OpenTelemetry 1.46, and has no wheel for Python 3.14 or later.
-bench-hosts: venv-programs  ## time two and four hosts against one; needs root, an idle machine and an estimated 13 hours
+bench-hosts: venv-programs  ## time two and four hosts against one; needs root, an idle machine and an estimated 18 hours
 	$(SHARED)/bin/pip install -c $(CONSTRAINTS) torchft==0.2.0 'opentelemetry-sdk==1.43.*'
 	$(SHARED)/bin/python -m benchmarks.second_host all --output $(RESULTS)/second_host.jsonl
 	$(SHARED)/bin/python -m benchmarks.second_host report --output $(RESULTS)/second_host.jsonl
+	$(SHARED)/bin/python -m benchmarks.second_host all --job trainer --output $(RESULTS)/second_host_trainer.jsonl
+	$(SHARED)/bin/python -m benchmarks.second_host report --job trainer --output $(RESULTS)/second_host_trainer.jsonl
 
 # $(call shard,FILES) keeps every third file, beginning with the second, if SHARD is 2/3.
 SHARD := 1/1

@@ -81,12 +81,14 @@ class Cluster:
         rate: The bandwidth of each link in bits per second, in each direction. 0 means unlimited.
         delay: The one-way latency in microseconds.
         name: The prefix of the namespaces' names. Clusters with different names are isolated from each other.
+        burst: The bytes that an idle link passes at once, if that is more than it carries in 2 ms.
     """
 
     hosts: int
     rate: int = 0
     delay: float = 0.0
     name: str = "do"
+    burst: int = 16384
 
     @property
     def folder(self) -> Path:
@@ -240,7 +242,7 @@ class Cluster:
 
     def _limit(self, namespace: str, device: str, queue: int) -> None:
         if self.rate:
-            burst = max(16384, self.rate // 8 // 500)  # 2 ms keeps the rate accurate with few timer events
+            burst = max(self.burst, self.rate // 8 // 500)  # 2 ms keeps the rate accurate with few timer events
             shaper = f"tbf rate {self.rate}bit burst {burst} limit {max(queue, 2 * burst)}"
             shell(f"tc -n {namespace} qdisc replace dev {device} root handle 1: {shaper}")
 

@@ -69,8 +69,14 @@ def quantized(model: nn.Module, optimizer: torch.optim.Optimizer, bits: int, **o
 
 
 def power_sgd(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, **options: Any) -> Trained:
-    """Set up DDP with torch's PowerSGD hook, which compresses from the third step on."""
+    """Set up DDP with PowerSGD."""
     replica = DistributedDataParallel(model, **options)
+    register_power_sgd(replica, rank)
+    return Trained(replica, optimizer)
+
+
+def register_power_sgd(replica: DistributedDataParallel, rank: int) -> None:
+    """Register torch's PowerSGD hook, which compresses from the third step on."""
     state = powerSGD_hook.PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=2)
     pending: list[torch.futures.Future[Tensor]] = []
 
@@ -83,7 +89,6 @@ def power_sgd(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, **o
         return pending[0]
 
     replica.register_comm_hook(state, hook)
-    return Trained(replica, optimizer)
 
 
 def averager(model: nn.Module, optimizer: torch.optim.Optimizer, period: int) -> Trained:

@@ -6,7 +6,8 @@
     python -m benchmarks.second_host all        `train` and `time`
     python -m benchmarks.second_host report     write the tables and draw the chart from the stored runs
 
-`--hosts`, `--methods` and `--seeds` select among the missing runs. This times `sparse` beside `cpd` with one seed:
+`--job trainer` selects the job with a GPU's proportions. `--hosts`, `--methods` and `--seeds` select among the missing
+runs. This times `sparse` beside `cpd` with one seed:
 
     python -m benchmarks.second_host time --methods sparse cpd --seeds 0
 
@@ -23,19 +24,33 @@ from pathlib import Path
 from benchmarks import jsonl
 from benchmarks.cluster import raise_on_termination, why_not
 from benchmarks.second_host import plan, report
-from benchmarks.second_host.protocol import ALONE, COMPARISONS, HOSTS, METHODS, RESULTS, Run
+from benchmarks.second_host.protocol import (
+    ALONE,
+    COMPARISONS,
+    HOSTS,
+    METHODS,
+    RESULTS,
+    TRAINER_COMPARISONS,
+    TRAINER_RESULTS,
+    Run,
+)
 from benchmarks.time_to_quality.protocol import SEEDS
+
+JOBS = {"loop": (COMPARISONS, RESULTS), "trainer": (TRAINER_COMPARISONS, TRAINER_RESULTS)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("command", choices=["missing", "train", "time", "all", "report"])
+    parser.add_argument("--job", choices=JOBS, default="loop")
     parser.add_argument("--hosts", type=int, choices=HOSTS, help="run only the comparisons of this many hosts")
     parser.add_argument("--methods", nargs="+", choices=[ALONE, *METHODS], help="time only these methods")
     parser.add_argument("--seeds", nargs="+", type=int, choices=SEEDS, help="time only these seeds")
-    parser.add_argument("--output", type=Path, default=RESULTS, help="the report goes beside it, as .md and .svg")
+    parser.add_argument("--output", type=Path, help="the report goes beside it")
     options = parser.parse_args()
-    comparisons = [comparison for comparison in COMPARISONS if options.hosts in (None, comparison.hosts)]
+    of_job, stored = JOBS[options.job]
+    options.output = options.output or stored
+    comparisons = [comparison for comparison in of_job if options.hosts in (None, comparison.hosts)]
 
     def is_wanted(run: Run) -> bool:
         if not run.is_timed:
@@ -50,11 +65,13 @@ def main() -> None:
 
     if options.command == "report":
         rows = jsonl.read(options.output)
-        if not report.measured(rows):
+        if not report.measured(rows, of_job):
             raise SystemExit("No timed results exist yet. The command `all` measures them.")
-        report.draw(rows, options.output.with_suffix(".svg"))
-        options.output.with_suffix(".md").write_text(report.tables(rows), "utf-8")
-        print(report.tables(rows))
+        if options.job == "loop":
+            report.draw(rows, options.output.with_suffix(".svg"))
+        page = report.tables(rows) if options.job == "loop" else report.trainer_tables(rows)
+        options.output.with_suffix(".md").write_text(page, "utf-8")
+        print(page)
         return
     if options.command == "missing" or not missing():
         print(missing() or "No run is missing, or `train` must come first.")
@@ -65,7 +82,7 @@ def main() -> None:
 
     raise_on_termination()
     with tempfile.TemporaryDirectory() as folder:
-        runs.write_inputs(Path(folder))
+        runs.write_inputs(of_job[0].job, Path(folder))
         for comparison in comparisons:
             runs.measure_missing(options.output, comparison, is_wanted, Path(folder))
     if left := missing():

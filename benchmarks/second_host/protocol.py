@@ -1,12 +1,12 @@
-"""The job, methods and formulas of PROTOCOL.md."""
+"""The jobs, methods and formulas of PROTOCOL.md."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 from benchmarks import jsonl
 from benchmarks.jsonl import Row
@@ -24,7 +24,21 @@ JOB = Job(
     validation_sequences=128,
     first_lr=3e-4,
 )
-WEIGHT_RMS = 0.136  # of the pretrained model
+TRAINER_RESULTS = jsonl.RESULTS / "second_host_trainer.jsonl"
+TRAINER_JOB = Job(
+    "Fine-tuning one block of SmolLM2 with the Trainer",
+    "HuggingFaceTB/SmolLM2-135M-Instruct",
+    hosts=2,
+    steps=200,
+    sequences=32,
+    context=128,
+    vocabulary=2048,
+    validation_sequences=128,
+    first_lr=2e-4,
+    layers=1,
+)
+BITS_PER_STEP = 0.35  # per parameter, which that job's link carries while a host computes a step
+WEIGHT_RMS = 0.136  # of distilgpt2
 TEST_SEQUENCES = 256
 TUNED_LR = JOB.first_lr
 USUAL_LR = 2e-5
@@ -116,29 +130,89 @@ METHODS = {
 }
 
 
+_LONG_PERIODS = {"choices": {"period": (20, 40, 100, 200)}, "start": {"period": 100}}  # They divide the job's steps.
+TRAINER_METHODS = {
+    "sparse": replace(METHODS["sparse"], is_added_later=False),
+    "cpd": METHODS["cpd"],
+    "streaming": replace(METHODS["streaming"], **_LONG_PERIODS),
+    "averaging-scaled": replace(METHODS["averaging-scaled"], tuned_as=None, **_LONG_PERIODS),
+    "powersgd": replace(METHODS["powersgd"], start={"rank": 1}, defaults={}, on_two_hosts=True),
+    "allreduce": METHODS["allreduce"],
+}
+
+
 @dataclass(frozen=True)
 class Comparison:
-    """The rows that are timed in turns, and compared with the same runs of one host."""
+    """The rows that are timed in turns, and compared with the same runs of one host.
+
+    Attributes:
+        script: The module that a host runs.
+        rows: The job's methods.
+    """
 
     hosts: int
     lr: float
+    job: ClassVar[Job] = JOB
+    script: ClassVar[str] = "benchmarks.second_host.script"
+    rows: ClassVar[Mapping[str, Method]] = METHODS
 
     @property
     def mbit(self) -> int:
         return MBIT * CORES // self.hosts
 
     @property
+    def link(self) -> str:
+        """Its description in the report."""
+        return f"{self.mbit} Mbit/s"
+
+    @property
+    def is_at_usual_rate(self) -> bool:
+        """Whether the user wants DDP's result, so that a lower loss gets no credit."""
+        return self.lr != TUNED_LR
+
+    @property
+    def tuned_in(self) -> Comparison:
+        """The comparison whose runs choose the rivals' settings."""
+        return Comparison(self.hosts, TUNED_LR)
+
+    @property
     def methods(self) -> list[str]:
         return [
             name
-            for name, method in METHODS.items()
+            for name, method in self.rows.items()
             if (method.on_two_hosts or self.hosts > 2)
-            and not (method.scales_lr and self.lr == TUNED_LR)
+            and (self.is_at_usual_rate or not method.scales_lr)
             and not method.is_added_later
         ]
 
+    def method(self, name: str) -> Method:
+        """Return a method, or the row of one host."""
+        return ONE_HOST if name == ALONE else self.rows[name]
+
+
+class TrainerComparison(Comparison):
+    """A comparison in the job with a GPU's proportions, whose link follows the machine's speed."""
+
+    job = TRAINER_JOB
+    script = "benchmarks.second_host.trainer_script"
+    rows = TRAINER_METHODS
+
+    @property
+    def link(self) -> str:
+        return f"{BITS_PER_STEP} bit per parameter and step"
+
+    @property
+    def tuned_in(self) -> Comparison:
+        return TrainerComparison(2, self.lr)
+
 
 COMPARISONS = [Comparison(hosts, lr) for hosts in HOSTS for lr in (USUAL_LR, TUNED_LR)]
+TRAINER_COMPARISONS: list[Comparison] = [TrainerComparison(hosts, TRAINER_JOB.first_lr) for hosts in sorted(HOSTS)]
+
+
+def comparison_of(hosts: int, lr: float) -> Comparison:
+    """Return the comparison of a run. No two jobs share a learning rate."""
+    return TrainerComparison(hosts, lr) if lr == TRAINER_JOB.first_lr else Comparison(hosts, lr)
 
 
 @dataclass(frozen=True)
@@ -170,12 +244,11 @@ class Run:
     @property
     def sequences(self) -> int:
         """The sequences per host and step."""
-        return self.settings.get("sequences", JOB.sequences)
+        return self.settings.get("sequences", self.comparison.job.sequences)
 
-
-def method_of(name: str) -> Method:
-    """Return a method, or the row of one host."""
-    return ONE_HOST if name == ALONE else METHODS[name]
+    @property
+    def comparison(self) -> Comparison:
+        return comparison_of(self.hosts, self.lr)
 
 
 def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") -> float:
@@ -194,14 +267,27 @@ def seconds_alone(loss: float, schedules: Sequence[Row], of: str = "seconds") ->
 
 def whole_seconds(row: Row) -> float:
     """Return the time of a timed run on several hosts, extrapolated if it has taken only some of the job's steps."""
-    return row["seconds"] + (JOB.steps - row["steps"]) * row["step_seconds"]
+    steps = comparison_of(row["hosts"], row["lr"]).job.steps
+    return row["seconds"] + (steps - row["steps"]) * row["step_seconds"]
 
 
-def tuning_score(row: Row, trials: Sequence[Row]) -> float:
-    """Return the loss that one of a method's tuning runs would have after equal times, up to a constant."""
-    method = method_of(row["method"])
+def tuning_score(row: Row, trials: Sequence[Row], alone: Sequence[Row]) -> float:
+    """Return a cost of one of a method's tuning runs, which rises with its time to a given loss.
+
+    Args:
+        alone: One host's tuning runs.
+    """
+    comparison = comparison_of(row["hosts"], row["lr"])
+    method = comparison.method(row["method"])
     cpu_seconds = min(trial["cpu_seconds"] for trial in trials) if method.has_fixed_work else row["cpu_seconds"]
     compute = cpu_seconds * row["hosts"] / CORES
-    link = row["bits"] * row["parameters"] / (Comparison(row["hosts"], row["lr"]).mbit * 1e6)
+    if isinstance(comparison, TrainerComparison):
+        link = row["bits"] / BITS_PER_STEP * min(run["step_seconds"] for run in alone) / row["hosts"]
+    else:
+        link = row["bits"] * row["parameters"] / (comparison.mbit * 1e6)
     seconds = max(compute, link) if method.overlaps else compute + link
-    return row["loss"] + LOSS_PER_DOUBLING * math.log2(seconds) if math.isfinite(row["loss"]) else math.inf
+    if not math.isfinite(row["loss"]):
+        return math.inf
+    if comparison.is_at_usual_rate:
+        return seconds / seconds_alone(max(row["loss"], min(run["loss"] for run in alone)), alone, of="steps")
+    return row["loss"] + LOSS_PER_DOUBLING * math.log2(seconds)

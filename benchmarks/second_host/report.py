@@ -15,7 +15,18 @@ from matplotlib.figure import Figure
 from benchmarks.jsonl import Row, select
 from benchmarks.markdown import markdown
 from benchmarks.second_host import plan
-from benchmarks.second_host.protocol import ALONE, COMPARISONS, JOB, METHODS, TUNED_LR, USUAL_LR, Comparison, method_of
+from benchmarks.second_host.protocol import (
+    ALONE,
+    BITS_PER_STEP,
+    COMPARISONS,
+    METHODS,
+    TRAINER_COMPARISONS,
+    TUNED_LR,
+    USUAL_LR,
+    Comparison,
+    TrainerComparison,
+    comparison_of,
+)
 from decent_opt.planner.workload import GPU_MODELS, UTILIZATION, ModelShape
 
 OURS = "#1f6feb"
@@ -33,6 +44,13 @@ run's test loss, divided by that run's whole time. Figures are the median of the
 extrapolated time. Those rows have a loss only for the first seed, so all of their turns are compared with one host's \
 first. The last column is the CPU time of the forward pass. It shows how much the machine's speed has varied, though \
 the emulated link also raises it for methods that send while they compute."""
+TRAINER_INTRODUCTION = """# More hosts with a GPU's proportions: all results
+
+`python -m benchmarks.second_host report --job trainer` writes this page from the stored runs. See \
+[the protocol](../second_host/PROTOCOL.md#the-job-with-a-gpus-proportions).
+
+All runs fine-tune one block of SmolLM2 (4.7M parameters) with the Trainer and AdamW. The columns are those of \
+[the other job](second_host.md)."""
 CAPTION = """Each bar is one host's time to that run's final loss, divided by the run's time. Gaps below 20% are ties.
 Blue: decent-opt without options. Gray: torch and torchft. Whole runs of distilgpt2 (46M) on CPUs.
 Whiskers show the range of the seeds, and other bars are single runs. † Extrapolated from a few steps."""
@@ -54,22 +72,21 @@ def speedup(runs: Sequence[Row]) -> float:
     return median(run["speedup"] for run in runs)
 
 
-def measured(rows: Sequence[Row]) -> list[Comparison]:
+def measured(rows: Sequence[Row], comparisons: Sequence[Comparison] = COMPARISONS) -> list[Comparison]:
     """Return the comparisons that have results."""
-    return [comparison for comparison in COMPARISONS if ranking(rows, comparison)]
+    return [comparison for comparison in comparisons if ranking(rows, comparison)]
 
 
 def tables(rows: Sequence[Row]) -> str:
     """Return the page of all results."""
-    parts = [INTRODUCTION]
-    for comparison in COMPARISONS:
-        parts.append(f"## {_title(comparison)}")
-        if any(run.kind != "pair" for run in plan.missing(rows, comparison)):
-            parts.append("**Runs of this comparison are missing**, so not every row has the protocol's three turns.")
-        if methods := ranking(rows, comparison):
-            parts += [markdown([_line(runs) for runs in methods]), *_one_host(rows, comparison)]
-    parts += _pairs(rows)
+    parts = [INTRODUCTION, *_comparisons(rows, COMPARISONS), *_pairs(rows)]
     parts += ["## Tuning", _tuning(rows), "## GPU clusters with the same ratio", *_same_ratio(rows)]
+    return "\n\n".join(parts) + "\n"
+
+
+def trainer_tables(rows: Sequence[Row]) -> str:
+    """Return the page of the job with a GPU's proportions."""
+    parts = [TRAINER_INTRODUCTION, *_comparisons(rows, TRAINER_COMPARISONS), "## Tuning", _tuning(rows)]
     return "\n\n".join(parts) + "\n"
 
 
@@ -93,6 +110,17 @@ def draw(rows: Sequence[Row], path: Path) -> None:
             panel.tick_params(labelbottom=True)
     with matplotlib.rc_context({"svg.hashsalt": "fixed", "svg.fonttype": "none"}):  # The same runs give the same file.
         figure.savefig(path, metadata={"Date": None})
+
+
+def _comparisons(rows: Sequence[Row], comparisons: Sequence[Comparison]) -> list[str]:
+    parts = []
+    for comparison in comparisons:
+        parts.append(f"## {_title(comparison)}")
+        if any(run.kind != "pair" for run in plan.missing(rows, comparison)):
+            parts.append("**Runs of this comparison are missing**, so not every row has the protocol's turns.")
+        if methods := ranking(rows, comparison):
+            parts += [markdown([_line(runs) for runs in methods]), *_one_host(rows, comparison)]
+    return parts
 
 
 def _draw_bars(panel: Axes, methods: Sequence[Sequence[Row]]) -> None:
@@ -160,7 +188,7 @@ def _one_host(rows: Sequence[Row], comparison: Comparison) -> list[str]:
             "Seconds": _median(own, "seconds", ".0f"),
         }
         lines.append(line | {FORWARD: _forward(own)})
-    tokens = runs[0]["settings"]["sequences"] * JOB.context
+    tokens = runs[0]["settings"]["sequences"] * comparison.job.context
     ratio = (
         f"While one of the hosts computes a step, its link carries {_ratio(rows, comparison):.2g} bits per parameter."
     )
@@ -169,14 +197,21 @@ def _one_host(rows: Sequence[Row], comparison: Comparison) -> list[str]:
 
 def _ratio(rows: Sequence[Row], comparison: Comparison) -> float:
     """Return the bits per parameter that a host's link carries while it computes a step."""
+    if isinstance(comparison, TrainerComparison):
+        return BITS_PER_STEP
     return plan.host_step_seconds(rows, comparison) * comparison.mbit * 1e6 / rows[0]["parameters"]
 
 
 def _tuning(rows: Sequence[Row]) -> str:
     lines = []
     for run in sorted(select(rows, kind="tune"), key=lambda run: (-run["hosts"], run["method"], _settings(run))):
-        is_best = run["settings"] == plan.settings_of(rows, run["method"], Comparison(run["hosts"], TUNED_LR))
-        line = {"Hosts": str(run["hosts"]), "Method": method_of(run["method"]).label, "Settings": _settings(run)}
+        comparison = comparison_of(run["hosts"], run["lr"])
+        is_best = run["settings"] == plan.settings_of(rows, run["method"], comparison)
+        line = {
+            "Hosts": str(run["hosts"]),
+            "Method": comparison.method(run["method"]).label,
+            "Settings": _settings(run),
+        }
         scores = {"Validation loss": f"{run['loss']:.3f}", "Bits per parameter, in all": f"{run['bits']:.0f}"}
         lines.append(line | scores | {"Chosen": "yes" if is_best else ""})
     return markdown(lines)
@@ -215,7 +250,8 @@ def _median(runs: Sequence[Row], key: str, spec: str) -> str:
 
 
 def _forward(runs: Sequence[Row]) -> str:
-    tokens = runs[0]["settings"].get("sequences", JOB.sequences) * JOB.context
+    job = comparison_of(runs[0]["hosts"], runs[0]["lr"]).job
+    tokens = runs[0]["settings"].get("sequences", job.sequences) * job.context
     return _median([{"ms": 1000 * run["forward_seconds"] / tokens} for run in runs], "ms", ".2f")
 
 
@@ -224,8 +260,9 @@ def _settings(run: Row) -> str:
 
 
 def _title(comparison: Comparison) -> str:
-    return f"{HOSTS[comparison.hosts]}, {RATES[comparison.lr]} ({comparison.lr:g}), {comparison.mbit} Mbit/s"
+    rate = RATES[USUAL_LR if comparison.is_at_usual_rate else TUNED_LR]
+    return f"{HOSTS[comparison.hosts]}, {rate} ({comparison.lr:g}), {comparison.link}"
 
 
 def _mark(run: Row) -> str:
-    return " †" if run["steps"] < JOB.steps else ""
+    return " †" if run["steps"] < comparison_of(run["hosts"], run["lr"]).job.steps else ""

@@ -14,42 +14,50 @@ from itertools import chain, repeat
 from pathlib import Path
 
 import torch
-from transformers import GPT2LMHeadModel
+from transformers import AutoModelForCausalLM
 
 from benchmarks import jsonl, torchrun
 from benchmarks.cluster import Cluster, wait_for
 from benchmarks.machine import MAX_OTHER_LOAD, other_cpu_seconds, provenance, require_comparable_times
 from benchmarks.second_host import plan
-from benchmarks.second_host.protocol import ALONE, CORES, JOB, ROUND_TRIP, Comparison, Run, method_of
+from benchmarks.second_host.protocol import ALONE, CORES, ROUND_TRIP, Comparison, Run
 from benchmarks.time_to_quality import data
 from benchmarks.time_to_quality.launch import LIMIT, VARIABLES
+from benchmarks.time_to_quality.protocol import Job
 
-SCRIPT = "benchmarks.second_host.script"
+_BURST = 3028  # two Ethernet frames. On the slowest link, the default would pass half of the factors at no cost.
 
 
-def write_inputs(folder: Path) -> None:
+def write_inputs(job: Job, folder: Path) -> None:
     """Store the splits and the pretrained model, which the emulated hosts cannot download."""
-    splits = data.prepare(JOB)
-    model = GPT2LMHeadModel.from_pretrained(
-        JOB.pretrained, use_cache=False, activation_function="gelu_pytorch_tanh", **data.NO_DROPOUT
-    )
+    splits = data.prepare(job)
+    gpt2 = {"activation_function": "gelu_pytorch_tanh", **data.NO_DROPOUT}
+    changes = {"num_hidden_layers": job.layers} if job.layers else gpt2
+    model = AutoModelForCausalLM.from_pretrained(job.pretrained, use_cache=False, dtype=torch.float32, **changes)
     model.lm_head.weight.data = model.lm_head.weight.data[splits["tokens"]]
-    model.config.update({"vocab_size": JOB.vocabulary, "bos_token_id": None, "eos_token_id": None})
+    model.config.update(
+        {"vocab_size": job.vocabulary} | dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"))
+    )
     model.save_pretrained(folder)
     torch.save(splits, folder / "splits.pt")
 
 
-def measure(runs: Sequence[Run], inputs: Path) -> list[jsonl.Row]:
-    """Do one run on several hosts, or several runs on one host each, and return their rows."""
+def measure(runs: Sequence[Run], inputs: Path, bandwidth: int) -> list[jsonl.Row]:
+    """Do one run on several hosts, or several runs on one host each, and return their rows.
+
+    Args:
+        bandwidth: In bits per second. With 0, the link has neither a limit nor a delay.
+    """
     first = runs[0]
-    link = (Comparison(first.hosts, first.lr).mbit * 10**6, 1e6 * ROUND_TRIP / 2) if first.is_timed else ()
-    source = provenance()
-    with Cluster(first.hosts, *link, name=f"do{os.getpid()}s") as cluster, tempfile.TemporaryDirectory() as folder:
+    link = {"rate": bandwidth, "delay": 1e6 * ROUND_TRIP / 2, "burst": _BURST} if bandwidth else {}
+    source: jsonl.Row = dict(provenance())
+    with Cluster(first.hosts, **link, name=f"do{os.getpid()}s") as cluster, tempfile.TemporaryDirectory() as folder:
         others = other_cpu_seconds()
         began = time.monotonic()
         results = (_side_by_side if first.method == ALONE else _together)(cluster, runs, inputs, Path(folder))
         load = round((other_cpu_seconds() - others) / (time.monotonic() - began), 3)
-    return [asdict(run) | result | source | {"other_load": load} for run, result in zip(runs, results, strict=True)]
+    source |= {"bandwidth": bandwidth, "other_load": load}
+    return [asdict(run) | result | source for run, result in zip(runs, results, strict=True)]
 
 
 def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[Run], bool], inputs: Path) -> None:
@@ -69,7 +77,7 @@ def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[R
             require_comparable_times(row["cpu"] for row in jsonl.select(stored, kind=first.kind, **asdict(comparison)))
         print(*runs, sep="\n", flush=True)
         try:
-            rows = measure(runs, inputs)
+            rows = measure(runs, inputs, plan.bandwidth(stored, first) if first.is_timed else 0)
         except SystemExit as error:
             print(f"Not stored: {error}", file=sys.stderr)
             continue
@@ -81,10 +89,11 @@ def measure_missing(output: Path, comparison: Comparison, is_wanted: Callable[[R
 
 
 def _start(cluster: Cluster, host: int, run: Run, inputs: Path, output: Path) -> subprocess.Popen[bytes]:
-    config = method_of(run.method).config
+    config = run.comparison.method(run.method).config
     core = sorted(os.sched_getaffinity(0))[host % CORES]
     command = ["taskset", "--cpu-list", str(core), *([*torchrun.LAUNCHER, "--config", config, "--"] if config else [])]
-    command += [sys.executable, "-m", SCRIPT, json.dumps(asdict(run)), str(time.monotonic()), str(inputs), str(output)]
+    command += [sys.executable, "-m", run.comparison.script]
+    command += [json.dumps(asdict(run)), str(time.monotonic()), str(inputs), str(output)]
     place = {"WORLD_SIZE": "1", "RANK": "0"} if run.method == ALONE else {"GROUP_RANK": str(host)}
     return cluster.start(host, command, **place, **VARIABLES)
 

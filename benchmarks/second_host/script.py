@@ -7,6 +7,7 @@ import math
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
@@ -18,7 +19,7 @@ from torch import Tensor, nn
 from benchmarks.cluster import sent_by_this_host
 from benchmarks.methods import find
 from benchmarks.schedule import rate
-from benchmarks.second_host.protocol import TEST_SEQUENCES, Run, method_of
+from benchmarks.second_host.protocol import TEST_SEQUENCES, Run
 
 
 def loss_of(model: nn.Module, examples: Tensor) -> Tensor:
@@ -32,7 +33,7 @@ def train(run: Run, model: transformers.PreTrainedModel, examples: Tensor, folde
     rank = dist.get_rank() if run.workers > 1 else 0
     order = torch.randperm(len(examples), generator=torch.Generator().manual_seed(run.seed))
     batches = examples[order[: run.steps * run.workers * run.sequences]].unflatten(0, (run.steps, run.workers, -1))
-    method = method_of(run.method)
+    method = run.comparison.method(run.method)
     lr = run.lr * math.sqrt(run.workers) if method.scales_lr else run.lr
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     wrapped = model
@@ -89,10 +90,11 @@ def score(run: Run, model: nn.Module, examples: Tensor) -> float:
     return round(loss.item(), 5)
 
 
-def main(settings: str, launched: str, inputs: str, output: str) -> None:
+def main(train: Callable[..., dict[str, float]], settings: str, launched: str, inputs: str, output: str) -> None:
     """Do the run that `settings` (JSON) describes, and write its result.
 
     Args:
+        train: That of this script or of `trainer_script.py`.
         launched: The time of the launch, by `time.monotonic`.
         inputs: The folder with the pretrained model and the splits.
     """
@@ -126,4 +128,4 @@ def main(settings: str, launched: str, inputs: str, output: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    main(train, *sys.argv[1:])

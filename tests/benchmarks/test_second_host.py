@@ -23,6 +23,7 @@ from benchmarks.second_host.protocol import (
     PLAIN,
     RESULTS,
     ROUND_TRIP,
+    TRAINER_COMPARISONS,
     TUNED_LR,
     USUAL_LR,
     WEIGHT_RMS,
@@ -39,7 +40,7 @@ FOUR_TUNED, FOUR_USUAL = Comparison(4, TUNED_LR), Comparison(4, USUAL_LR)
 STORED = jsonl.read(RESULTS)
 
 
-def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
+def made_up(batch: list[Run], inputs: Path, bandwidth: int) -> list[jsonl.Row]:
     """Return rows of a job whose best settings are far from where tuning starts, and whose last turn is slow."""
     source = {"cpu": "any", "torch": "any", "commit": "any"}
     rows = []
@@ -49,11 +50,11 @@ def made_up(batch: list[Run], inputs: Path) -> list[jsonl.Row]:
         if run.kind == "tune":
             loss += sum(abs(value - BEST[name]) for name, value in run.settings.items())
         compute = 0.2 * run.sequences * run.hosts / 2
-        step = compute + bits * 46 / Comparison(run.hosts, run.lr).mbit
+        step = compute + (bits * 46e6 / bandwidth if bandwidth else 0)
         step *= 3 if run.seed == 2 and run.method == "cpd" else 1
         times = {"seconds": run.steps * step, "cpu_seconds": run.steps * compute, "step_seconds": step}
         sizes = {"parameters": 46 * 10**6, "bits": bits * run.steps, "forward_seconds": compute / 3}
-        rows.append(asdict(run) | times | sizes | {"loss": loss, "other_load": 0} | source)
+        rows.append(asdict(run) | times | sizes | {"loss": loss, "bandwidth": bandwidth, "other_load": 0} | source)
     return rows
 
 
@@ -150,6 +151,30 @@ def test_methods_and_seeds_select_the_timed_runs(rows: list[jsonl.Row], tmp_path
     main()
     expected = [Run("pair", name, one.hosts, one.lr, 0) for one in COMPARISONS for name in ("sparse", "cpd")]
     assert capsys.readouterr().out.splitlines() == list(map(str, expected))
+
+
+def test_the_trainers_job_fits_its_link_to_one_host_and_repeats_only_sparse_and_the_best_rival(tmp_path, monkeypatch):
+    monkeypatch.setitem(BEST, "period", 200)
+    monkeypatch.setitem(BEST, "sequences", 64)
+    monkeypatch.setitem(BEST, "outer_lr", 0.7)
+    monkeypatch.setitem(MADE_UP, "averaging-scaled", (0.1, 0.5))
+    monkeypatch.setattr(runs, "measure", made_up)
+    monkeypatch.setattr(runs, "require_comparable_times", list)
+    for comparison in TRAINER_COMPARISONS:
+        runs.measure_missing(tmp_path / "runs.jsonl", comparison, lambda run: True, tmp_path)
+    rows = jsonl.read(tmp_path / "runs.jsonl")
+    two, four = TRAINER_COMPARISONS
+
+    def turn(comparison, seed):
+        return [row["method"] for row in select(rows, kind="time", seed=seed, **asdict(comparison))]
+
+    assert turn(two, 0) == turn(four, 0) == [*[ALONE] * 4, *two.rows]
+    assert turn(two, 2) == [*[ALONE] * 4, "sparse", "averaging-scaled"] and not turn(four, 1)
+    assert plan.settings_of(rows, "streaming", four) == {"period": 200, "outer_lr": 0.7, "outer_momentum": 0.9}
+    (run,) = select(rows, kind="time", method="sparse", hosts=4)
+    assert run["bandwidth"] == pytest.approx(0.35 * 46e6 / (0.2 * 32 * 2))  # A host's step takes 12.8 s.
+    assert next(plan.results(rows, "sparse", four))["speedup"] == pytest.approx(4 / (1 + 0.5 / 0.35))
+    assert "missing" not in report.trainer_tables(rows)
 
 
 def stored_speedups(comparison: Comparison) -> dict[str, float]:
