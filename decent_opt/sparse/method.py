@@ -197,7 +197,10 @@ class Sparse:
         scale = self.loss_scale()
         schedule = Schedule(step, period, self.config.bits, whole_bits, scale, max_rank, self.sends_weights)
         if self.auto:
-            schedule = schedule._replace(is_preset=True, needs_norms=self.auto.is_about_to_start and self._delays)
+            is_starting = self.auto.is_about_to_start and step >= self.warmup_steps
+            schedule = schedule._replace(is_preset=True, needs_norms=is_starting)
+        else:
+            schedule = schedule._replace(needs_norms=self.period > 1 and step == self.warmup_steps)
         return schedule._replace(bits=None, whole_bits=None) if is_exact() else schedule
 
     def delayed_of(self, replicas: Replicas) -> FreshAndLate:
@@ -374,6 +377,8 @@ class Sparse:
             self.usage.discard_all()
         if found.has_reset:
             self.usage.lose()
+        elif found.has_new_edit:
+            _explain(self._notes, "edited")
         if self.auto and pending:
             self.auto.before_update(optimizer, is_additive, self.steps.number)
         momenta: dict[Tensor, float] = {}
@@ -499,7 +504,8 @@ class Sparse:
 
 def _explain(notes: dict[str, str | None], reason: str) -> None:
     debug("whole gradients: %s", reason)
-    notes.setdefault(reason, REASONS[reason])
+    if reason != "irregular" or notes.keys().isdisjoint(("sums", "edited")):  # Those two name its cause.
+        notes.setdefault(reason, REASONS[reason])
 
 
 def _tensors_of(owner: Optimizer | nn.Module) -> Iterator[Tensor]:

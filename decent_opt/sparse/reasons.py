@@ -1,4 +1,4 @@
-"""What the run report says, once for each reason, when `sparse` sends the gradients of replicas whole."""
+"""What the run report says, once for each reason, when `sparse` sends gradients whole."""
 
 REASONS = {
     "sums": (
@@ -6,12 +6,17 @@ REASONS = {
         "no_sync(), and clear the gradients of all parameters in each step, or freeze those that are not trained."
     ),
     "irregular": (
-        "sparse sends whole gradients, because the script has skipped a step, discarded gradients, accumulated outside "
-        "no_sync(), reset weights, or edited .grad in a new way. It slices them once the steps are regular."
+        "sparse sends whole gradients, because the script has skipped a step or discarded gradients on some rank. It "
+        "slices them again after 2 to 32 regular steps."
+    ),
+    "edited": (
+        "sparse drops the delayed gradients and sends whole ones, because the script has zeroed or negated other "
+        "elements of .grad than in the step before. Slices return once that stops changing. To keep them, put a mask "
+        "or a sign that depends on the task into the loss."
     ),
     "restart": (
-        "sparse drops the delayed gradients and starts again with whole ones, because the script has replaced or "
-        "loaded an optimizer or the weights. Slices return a few steps after the last such change."
+        "sparse drops the delayed gradients and starts again with whole ones, because the script has replaced, reset "
+        "or loaded an optimizer or the weights. Slices return a few steps after the last such change."
     ),
     "outlier": (
         "sparse sends whole gradients in a step whose norm is not finite or far above a recent one, so that the "

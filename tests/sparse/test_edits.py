@@ -39,7 +39,7 @@ HARMFUL = {
 
 
 def sliced_steps(rank, engine, name):
-    with sparse():
+    with sparse() as output:
         torch.manual_seed(0)
         module = nn.Sequential(nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 64))
         if engine == "ddp":
@@ -58,6 +58,8 @@ def sliced_steps(rank, engine, name):
                 (HARMLESS | HARMFUL)[name](module[2].weight, step)
             optimizer.step()
             optimizer.zero_grad()
+    is_explained = "zeroed or negated other elements" in output.getvalue()
+    assert rank or is_explained == (name in HARMFUL and name != "reset weights")
     return sliced
 
 
