@@ -103,7 +103,7 @@ class RunReport:
         """Take `enabled`, `sharding_options` and what else the report needs from the run's options."""
         self.enabled = config.report
         names = SHARDING_OPTIONS - {"cached_export"}
-        if config.slices == 1:  # With slices, it usually comes from the preset.
+        if config.slices == 1 and "weight_share" in config.model_fields_set:  # Otherwise it is usually the preset's.
             names |= {"weight_share"}
         self.sharding_options = [name for name in sorted(names) if is_active(name, getattr(config, name))]
         self._has_host_size = isinstance(config.host_size, int)
