@@ -29,7 +29,7 @@ def most_slices(relative_rate: float, steps: int, is_sharded: bool) -> int:
     if not relative_rate <= highest_rate(is_sharded):
         return 1
     slices = MOST_SLICES if is_sharded else MOST_SLICES_OF_REPLICAS
-    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < STEPS_PER_SLICE * slices):
+    while slices > 1 and (slices * relative_rate > LARGEST_DELAY or steps < _shortest_run(slices)):
         slices //= 2
     return slices
 
@@ -79,3 +79,8 @@ def owner_spread_for(slices: int) -> float:
 def weight_share_for(slices: int) -> float:
     """Return the `weight_share` that goes with p."""
     return 1.0 if slices == 1 else max(0.02, 0.2 / slices)
+
+
+def _shortest_run(slices: int) -> int:
+    """The longest periods come later, because in noise, their spread soon acts like a far higher learning rate."""
+    return STEPS_PER_SLICE * slices * (2 if slices > MOST_SLICES else 1)

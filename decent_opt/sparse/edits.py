@@ -49,7 +49,9 @@ class Edits:
 
     def end_exchange(self, tensors: Iterable[Tensor]) -> None:
         """Sample the gradients once they are complete. An engine's master weights have none for the script to edit."""
-        parameters = [one for one in tensors if isinstance(one, nn.Parameter) and _local(one).numel() >= _MIN_ELEMENTS]
+        parameters: list[Tensor] = [
+            one for one in tensors if isinstance(one, nn.Parameter) and _local(one).numel() >= _MIN_ELEMENTS
+        ]
         parameters = [one for one in parameters if one.device == parameters[0].device]
         if list(map(id, parameters)) != list(map(id, self._parameters)):
             self.clear()

@@ -274,7 +274,7 @@ def test_a_slow_codec_lengthens_the_period_but_only_on_a_slow_link(whole, codec,
 
 def test_short_runs_and_high_or_unknown_rates_get_less_delay():
     assert [most_slices(1e-5, steps, True) for steps in (7, 8, 63, 64, 10**6)] == [1, 2, 8, 16, 16]
-    assert [most_slices(1e-5, steps, False) for steps in (8, 255, 256, 10**6)] == [2, 32, 64, 64]
+    assert [most_slices(1e-5, steps, False) for steps in (8, 511, 512, 10**6)] == [2, 32, 64, 64]
     assert [most_slices(rate, 10**6, False) for rate in (0.001, 0.003, 0.004)] == [16, 8, 1]
     assert most_slices(float("nan"), 1000, True) == 1
 

@@ -134,7 +134,7 @@ def rdma_warning() -> str:
 def socket_advice() -> str:
     """Return advice if NCCL would drive a fast interface of this host with its default sockets, and otherwise ""."""
     speeds = interface_speeds()
-    mbit = max(speeds.get(name or "", 0) for name in nccl_interfaces() or [gloo_interface()])
+    mbit = max(speeds.get(name, 0) for name in nccl_interfaces() or [gloo_interface() or ""])
     if mbit < _MBIT_FOR_SOCKET_THREADS or nccl_may_use_rdma() or nccl_setting("NCCL_SOCKET_NTHREADS", Path("/"))[0]:
         return ""
     return (
