@@ -19,6 +19,7 @@ CODEC_SHARE = 0.03  # of a step's compute time. Nothing hides the codec, which r
 MAX_RANK = 4  # of the factors of replicas. The kernels in `native/` are written for this value.
 WAITED_SHARE = 0.1  # of a step's compute time, in which the link should carry the factors of replicas
 STEPS_PER_SLICE = 4  # A run lags by about p / 2 steps, which must be a small part of it.
+LONG_PERIOD = 32  # From here on, a run needs twice as many steps.
 LARGEST_DELAY = 0.024  # p times rate / rms
 HIGHEST_RATE_OF_REPLICAS = 0.003  # They delay their own host's gradient too, and at 0.006 that cost 1% of the loss.
 HIGHEST_RATE_OF_LOW_RANKS = 0.0015  # At 0.0022, rank 1 cost distilgpt2 another 2%.
@@ -82,5 +83,5 @@ def weight_share_for(slices: int) -> float:
 
 
 def _shortest_run(slices: int) -> int:
-    """The longest periods come later, because in noise, their spread soon acts like a far higher learning rate."""
-    return STEPS_PER_SLICE * slices * (2 if slices > MOST_SLICES else 1)
+    """Return the steps that allow p. A long spread acts like a higher learning rate if the gradients are noisy."""
+    return STEPS_PER_SLICE * slices * (2 if slices >= LONG_PERIOD else 1)

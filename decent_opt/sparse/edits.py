@@ -30,7 +30,7 @@ _MIN_ELEMENTS = 1024  # Smaller tensors are hardly ever sliced.
 _MAX_CHANGED = 0.05  # of a gradient's elements
 
 
-class Found(NamedTuple):
+class Findings(NamedTuple):
     """What the script has done in a step."""
 
     has_new_edit: bool = False
@@ -38,7 +38,7 @@ class Found(NamedTuple):
 
 
 class Edits:
-    """The samples of one model. Call the three methods in their order, in each step that may be sliced."""
+    """The samples of one model. Each step calls `end_exchange`, `before_update` and `after_update`, or `clear`."""
 
     def __init__(self) -> None:
         self._parameters: list[Tensor] = []
@@ -63,14 +63,14 @@ class Edits:
         else:
             after_backward(self._sample_delivered)
 
-    def before_update(self) -> Found:
+    def before_update(self) -> Findings:
         """Sample what the first of a step's optimizers sees, and return what the previous step has shown."""
         if self._delivered is not None and self._parameters[0].is_cuda and torch.cuda.is_current_stream_capturing():
             self.clear()
         if self._delivered is None:
-            return Found()
+            return Findings()
         latest = [copy.read().float() for copy in self._unread] if len(self._unread) == 4 else []
-        found = _compare(latest, self._earlier) if latest and self._earlier else Found()
+        found = _compare(latest, self._earlier) if latest and self._earlier else Findings()
         self._earlier = latest
         self._unread = [self._delivered, self._sample_gradients(), self._sample(self._parameters)]
         self._delivered = None
@@ -97,12 +97,13 @@ class Edits:
 
     @torch.no_grad()
     def _sample(self, tensors: Sequence[Tensor | None]) -> HostCopy:
-        rows = list(map(_sample_of, tensors))
-        zeros = torch.zeros(_SAMPLE * any(row is None for row in rows), device=self._parameters[0].device)
-        return HostCopy(torch.stack([zeros if row is None else row for row in rows]), in_order=True)
+        device = self._parameters[0].device
+        zeros = cache(lambda: torch.zeros(_SAMPLE, device=device))  # one launch, and only if a gradient is missing
+        rows = [zeros() if row is None else row for row in map(_sample_of, tensors)]
+        return HostCopy(torch.stack(rows), in_order=True)
 
 
-def _compare(latest: list[Tensor], earlier: list[Tensor]) -> Found:
+def _compare(latest: list[Tensor], earlier: list[Tensor]) -> Findings:
     """Compare the samples (tensors, elements) of two steps. Values that are not finite show no edit."""
     delivered, applied, weights, _ = latest
     earlier_delivered, earlier_applied, before_update, after_update = earlier
@@ -114,7 +115,7 @@ def _compare(latest: list[Tensor], earlier: list[Tensor]) -> Found:
     reset = int(((weights - after_update).abs().median(1).values > update).sum())
     if edited or reset:
         debug("the script has edited %d gradients in a new way, and reset %d weights", edited, reset)
-    return Found(edited > 0, reset > 0)
+    return Findings(edited > 0, reset > 0)
 
 
 def _local(tensor: Tensor) -> Tensor:
